@@ -30,7 +30,8 @@ constexpr uint32_t kFragments = 10;
 constexpr uint32_t kFragmentSegments = 4;
 constexpr uint32_t kFragmentPeers = 2;
 constexpr SealKey kFragmentKey = {.replica_high = 1, .replica_low = 2, .round = 3, .segment = 0};
-// The outer steps that are typical with many local steps, and with few.
+// The outer steps that are typical with many local steps, and with few. The first overwrites the
+// weights with its result, and the second adds its change to them.
 constexpr client::OuterStep kReplacingStep = {.rate = 0.55f, .lead = 0.4f, .replaces = true};
 constexpr client::OuterStep kAddingStep = {.rate = 0.25f, .lead = 0.2f};
 

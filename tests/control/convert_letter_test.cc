@@ -76,6 +76,9 @@ TEST(ConvertMessage, EveryFieldSurvivesAndAnUnknownNoteIsLeftOut) {
   EXPECT_EQ(ToProto(**message).DebugString(), SampleMessage().DebugString());
 }
 
+// `status.seat` is the node rank plus one, so 1 to 9 are valid here. A job has at most 1,024
+// machines, and lists of node ranks must ascend. A value travels in pieces of 8,192 bytes, and each
+// piece must have the data that its `index` and `value_bytes` imply.
 TEST(ConvertMessage, WhatNoDaemonSendsIsRefused) {
   for (const char* fault :
        {"status { id: 0 }", "status { seat: 10 }", "status { seat: 0 }",

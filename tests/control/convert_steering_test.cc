@@ -49,6 +49,7 @@ TEST(ConvertSteering, ARecordComesBackAsItWasSent) {
 TEST(ConvertSteering, AnOlderDaemonIsToldFromANewerOne) {
   v1::SteeringRecord proto;
   EXPECT_EQ(FromProto(proto).readiness, Readiness::kUnknown);
+  // These values are unknown, as from a newer daemon. Such a readiness counts as refusing trainers.
   proto.set_readiness(static_cast<v1::Readiness>(7));
   proto.add_orders()->set_kind(static_cast<v1::OrderKind>(4));
   EXPECT_EQ(FromProto(proto).readiness, Readiness::kDrained);
@@ -74,6 +75,7 @@ TEST(ConvertSteering, ARecordOfAPeerIsCutToItsLimits) {
   EXPECT_EQ(record.orders.size(), kOrdersMax);
   EXPECT_EQ(record.orders[0].age, kRunAgeMax);
   EXPECT_EQ(record.evictions.size(), kEvictionsMax);
+  // The first eviction is dropped, because no later version could overrule it.
   EXPECT_EQ(record.evictions[0].version, 1U);
   for (const std::string& each : {record.host_name, record.trainers[0].status.checkpoint_path}) {
     EXPECT_TRUE(IsCleanText(each));

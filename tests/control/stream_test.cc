@@ -33,6 +33,7 @@ TEST(Stream, NothingGoesToAnotherDaemonAtThePeersAddress) {
   Link(reader, source);
   Link(reader, other);
   auto& daemon = static_cast<StreamDaemon&>(reader.transport());
+  // From now on, the reader dials `other` when it means `source`.
   daemon.stream().SetDetour(source.id(), source.transport().address(),
                             {other.transport().address(), "astray"});
   EXPECT_EQ(reader.WaitForEnd(reader.Pull(source, reader.Allocate(100))), PullEnd::kFailed);
@@ -53,6 +54,7 @@ TEST(Stream, AnOpenPullEndsOverItsPipeWhenTheRouteChanges) {
 
   auto& daemon = static_cast<StreamDaemon&>(reader.transport());
   const std::string address = source.transport().address();
+  // The new route leads to the same port under another name. "by name" is its label in reports.
   daemon.stream().SetDetour(source.id(), address,
                             {"localhost" + address.substr(address.find(':')), "by name"});
   const RequestId after = reader.Pull(source, second);

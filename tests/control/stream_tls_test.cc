@@ -46,7 +46,8 @@ class TlsStream : public ::testing::Test {
     source.Send(source.WaitForRequest(nth), source.AllocatePattern(1000, nth));
     EXPECT_EQ(reader.WaitForEnd(pull), PullEnd::kLanded);
   }
-  // Replaces the certificate's files, and lets `own` reload them.
+  // Replaces the certificate's files, and lets `own` reload them. Refresh takes new files only once
+  // they have stayed unchanged between two calls.
   void Renew(OwnCertificate* own, const TlsMaterial& material) {
     testing::WriteTlsFiles(folder_.path(), material);
     for (int k = 0; k < 2; ++k) own->Refresh(absl::Now(), [](bool, const std::string&) {});
@@ -62,6 +63,8 @@ class TlsStream : public ::testing::Test {
   const std::shared_ptr<NodesByAddress> nodes_ = std::make_shared<NodesByAddress>();
 };
 
+// Each frame carries a *token*, a secret that identifies its link. The impostor has the reader's
+// node id and tokens, and a valid certificate with another name.
 TEST_F(TlsStream, TheTokenOfANodeIsNoUseWithAnotherCertificate) {
   TransportNode source(2, Make(GatekeeperOf(authority_, "source")));
   TransportNode reader(1, Make(GatekeeperOf(authority_, "reader")));

@@ -76,8 +76,8 @@ class Datagrams {
       case 6:
         return SetMembership(input_.Byte());
       case 7:
-        return updater_.NoteSet();
-      case 8:  // a consensus begins or ends
+        return updater_.NoteSet();  // the script has loaded weights
+      case 8:                       // a consensus begins or ends
         if (protocol_.consensus().state() == global::ConsensusExchange::State::kNone)
           return updater_.BeginConsensus(1 + input_.Byte() % 2, /*members=*/2,
                                          /*is_outdated=*/false, protocol_);

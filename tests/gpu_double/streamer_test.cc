@@ -3,8 +3,9 @@
 //
 // The kernels run on the mock CUDA driver, or on a real GPU. A *fragment* is the part of the model
 // that one gossip round syncs. A Streamer *publishes* it by encoding it into a *slot*, and then
-// averages it with the peers' data from its *inbox*. A *distant* partner is a peer on a slow link,
-// which syncs rarely.
+// averages it with the peers' data from its *inbox*. With w that average and s the outer
+// optimizer's buffer, an OuterStep moves s by rate · (w - s), and the weights to w + lead · (w -
+// s). With `replaces`, that discards the training done since the publish.
 #include <gtest/gtest.h>
 #include <sys/mman.h>
 #include <unistd.h>
@@ -200,6 +201,8 @@ TEST(GpuStreamerTest, GivesTheBitsOfTheCpuInEveryShape) {
 }
 
 TEST(GpuStreamerTest, GivesTheBitsOfTheCpuWithPrunedWeightsAndLimits) {
+  // One step for each tensor. A weight that has moved further than `far` since the publish is not
+  // replaced. `low` and `high` limit the momentum, and `floor` and `ceiling` the average, too.
   const OuterStep steps[] = {
       {.rate = 0.55f, .lead = 0.4f, .replaces = true, .far = 0.01f},
       {.rate = 0.2f, .lead = 0.1f, .replaces = false, .far = 1, .low = -0.3f, .high = 0.3f},
@@ -227,6 +230,8 @@ TEST(GpuStreamerTest, GivesTheBitsOfTheCpuWithPrunedWeightsAndLimits) {
   }
 }
 
+// A peer on a slow link takes part in 1 of 2^halvings rounds. Here it is *distant* from 3 halvings
+// on, and an average with it gets no momentum.
 TEST(GpuStreamerTest, GivesTheBitsOfTheCpuWithADistantPartner) {
   for (const WireFormat wire : client::kStreamWires) {
     SCOPED_TRACE(static_cast<int>(wire));
@@ -242,6 +247,9 @@ TEST(GpuStreamerTest, GivesTheBitsOfTheCpuWithADistantPartner) {
   }
 }
 
+// The faults are a weight that is too far away, an infinity, a NaN, damaged data, and a damaged
+// *seal*, the word that identifies a segment. The formats mod8 and mod4 send only low bits, so they
+// cannot decode the far weight, and skip the kStreamRangeParameters weights that share its header.
 TEST(GpuStreamerTest, LeavesOutWhatTheCpuLeavesOut) {
   for (const WireFormat wire : client::kStreamWires) {
     SCOPED_TRACE(static_cast<int>(wire));

@@ -44,7 +44,7 @@ class CourseCallsTest : public ::testing::Test {
     std::vector<float> drift = client::SeededValues(5000, 2);
     std::vector<Tensor> tensors = {{"w", {5000}, values.data()}};
     Replica replica;
-    std::map<uint64_t, uint64_t> step_of_round;
+    std::map<uint64_t, uint64_t> step_of_round;  // the step at which each round was averaged in
   };
 
   void SetUp() override { ASSERT_NE(daemon_.Address(), ""); }
@@ -86,10 +86,14 @@ TEST_F(CourseCallsTest, GivenNumbersSayWhenARoundIsDueAndWhichOuterStepHolds) {
   const auto train = [&](const char* name) {
     Trainer trainer(*this, name, 2);
     for (int step = 0; step < 20; ++step) trainer.TakeStep(/*stop=*/0);
+    // Round k begins at step ceil(k · 10 / 4), and is averaged in when the next one begins.
     const std::map<uint64_t, uint64_t> expected = {{1, 5},  {2, 8},  {3, 10}, {4, 13},
                                                    {5, 15}, {6, 18}, {7, 20}};
     EXPECT_EQ(trainer.step_of_round, expected);
-    // This fragment was published after the steps 3 and 13, and each time got an outer step.
+    // This weight's fragment was published after the steps 3 and 13. Each time the outer step added
+    // 0.4 · e, where e is the published value minus the outer optimizer's buffer, and 0.4 is
+    // momentum + rate - 1. The first one also moved that buffer by 0.55 · e. The unit is one
+    // training step.
     const size_t i = 1500;
     const double moved = (trainer.values[i] - client::SeededValues(5000, 1)[i]) / trainer.drift[i];
     const double first = 0.4 * 3;
@@ -100,6 +104,8 @@ TEST_F(CourseCallsTest, GivenNumbersSayWhenARoundIsDueAndWhichOuterStepHolds) {
   train("b");
 }
 
+// A *blob* is data that a trainer leaves with its daemon for joiners. ConsensusAt takes the exact
+// average of all replicas that follows the given step.
 TEST_F(CourseCallsTest, WithAutoAReplicaThatJoinsEndsWithTheOther) {
   course.local_steps = WEIGHTMESH_LOCAL_STEPS_AUTO;
   Trainer first(*this, "first", 1);
@@ -127,6 +133,7 @@ TEST_F(CourseCallsTest, WithAutoAReplicaThatJoinsEndsWithTheOther) {
   EXPECT_EQ(*late.step_of_round.rbegin(), *first.step_of_round.rbegin());
 }
 
+// The outer step begins after four times the learning rate's warm-up, so at step 400.
 TEST_F(CourseCallsTest, AResumeGoesOnFromTheRecord) {
   course.local_steps = 30;
   options.fragments = 10;

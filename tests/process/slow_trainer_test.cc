@@ -60,6 +60,7 @@ class SlowTrainer : public ::testing::Test {
   DaemonMesh mesh_{2};
 };
 
+// The slow trainer publishes only the rounds 1 and 1 + kLead.
 TEST_F(SlowTrainer, InOverlapOnlyTheRoundsThatItLeavesOutAreLate) {
   GossipRun run(&mesh_, Paced(attach::Mode::kOverlap));
   ASSERT_TRUE(run.StepTogether(1));
@@ -84,6 +85,7 @@ TEST_F(SlowTrainer, InAsyncItsLastSnapshotServesEveryRound) {
   run.Stop();
   ExpectArrived(&run, kFast, 1 + kLead, 0);
   ExpectArrived(&run, kSlow, 2, 0);
+  // In the fast trainer's rounds, the peer's snapshot is 0, 1, … and at last kLead rounds old.
   const v1::Histogram staleness = run.Stats(kFast).staleness();
   EXPECT_EQ(staleness.count(), (1 + kLead) * kSegments);
   EXPECT_EQ(staleness.sum(), kLead * (kLead + 1) / 2 * kSegments);

@@ -91,6 +91,7 @@ TEST_F(SteeredTrainer, ItAnswersEachRequestOnceAndOutlastsAFailedStop) {
   EXPECT_EQ(exit_code_of("checkpoint"), 0);
   EXPECT_EQ(exit_code_of("stop"), 0);
   EXPECT_EQ(trainer.saves, 4);
+  // The path is empty.
   EXPECT_THROW(trainer.replica.ReportCheckpoint(0, 1, ""), Error);
 }
 

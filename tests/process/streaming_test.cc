@@ -96,6 +96,8 @@ TEST_F(StreamingTest, TheWeightsFollowTheFormula) {
     }
   });
 
+  // The reference. w is the average as of the previous round, and s the outer buffer. The factor
+  // 0.40 is momentum + rate - 1.
   std::vector<float> s = x[0].values;
   std::vector<float> w(s.size());
   const auto begin = [&](uint64_t fragment) { return s.size() * fragment / fragments; };

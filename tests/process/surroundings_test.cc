@@ -94,7 +94,8 @@ class SurroundingsTest : public ::testing::Test {
     return limit;
   }
 
-  // Expects that the daemon ends, and that its last line and the trainer's message name `cure`.
+  // Expects that the daemon ends, and that its last line and the trainer's message contain `cure`.
+  // A text such as "LimitNOFILE=" is the systemd setting that raises the limit.
   void ExpectFailure(int exit_code, const std::string& cure) {
     EXPECT_EQ(daemon_->AwaitEnd(), exit_code) << daemon_->Log();
     const std::string log = daemon_->Log();
@@ -231,7 +232,7 @@ TEST_F(SurroundingsTest, AnEndAtALimitSaysSo) {
   daemon_->Kill(SIGXCPU);
   ExpectFailure(128 + SIGXCPU, "LimitCPU=");
 
-  // As gRPC does when malloc fails.
+  // The daemon aborts without address space left, as gRPC does when malloc fails.
   Start("true");
   ASSERT_NE(daemon_->Address(), "");
   daemon_->ExpectEnd();

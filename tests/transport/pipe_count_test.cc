@@ -2,7 +2,8 @@
 // number must grow while that raises the throughput, and stay at one on a near or slow link.
 //
 // One TCP connection often cannot fill a long link. So PipeCount doubles the number in a *trial*,
-// and keeps it if the rate rises.
+// up to kPipesOfLinkMax = 8, and keeps it if the rate rises by a quarter. After each failed trial
+// it waits longer.
 #include "daemon/transport/stream/pipe_count.h"
 
 #include <gtest/gtest.h>
@@ -56,6 +57,8 @@ TEST(PipeCount, GrowsUntilTheLinkIsFull) {
       8U);
 }
 
+// A trial needs a reason: a known round trip of at least 10 ms with 48 KiB in flight, or a rate of
+// 400 MB/s, at which one core may be the limit.
 TEST(PipeCount, ANearOrSlowLinkHasNoTrials) {
   for (CountedLink link :
        {CountedLink{.link_rate = 125e6, .pipe_rate = 1e9, .round_trip = absl::Milliseconds(2)},

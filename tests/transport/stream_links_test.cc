@@ -4,7 +4,9 @@
 // A *pipe* is one bidirectional gRPC call that carries frames between two daemons, and a *pull* is
 // a request for a peer's data. The *reader* dials the pipe, and the *source* answers with a
 // *segment* (slice of the model) in pieces. The pipes here are fakes: Bring delivers a frame from
-// the peer, and Drain collects what the transport has written.
+// the peer, Drain collects what the transport has written, and `messages` has the number of frames
+// in each gRPC message. Settle lets the transport handle all that is pending. A pipe's use_count()
+// is 1 once the transport has dropped it.
 #include <gtest/gtest.h>
 
 #include <algorithm>
@@ -54,6 +56,7 @@ TEST(StreamLinks, APeerThatDoesNotReadHoldsLittleAndLosesItsPipe) {
   const std::vector<std::byte> segment(8 << 20);
   stream.links.Send(DataFor(1), HostRegion(segment), SendId{1});
   stream.Settle();
+  // A pipe queues at most 384 KiB of a segment.
   EXPECT_LT(stream.pipes[0]->unsent_bytes(), 400'000U);
   EXPECT_TRUE(stream.sends_ended.empty());
 
@@ -72,6 +75,8 @@ TEST(StreamLinks, AcceptedPipesAreLimitedForEachPeerAndInAll) {
   ScriptedStream stream(options);
   for (int k = 0; k < 6; ++k) stream.links.Accept(kPeer, stream.NewPipe());
   for (uint64_t k = 2; k < 6; ++k) stream.links.Accept({k, k}, stream.NewPipe());
+  // A peer beyond its own limit loses its oldest pipes. Beyond the total limit, new ones are
+  // refused.
   std::vector<bool> kept;
   kept.reserve(stream.pipes.size());
   for (const auto& pipe : stream.pipes) kept.push_back(pipe.use_count() > 1);
@@ -90,6 +95,7 @@ TEST(StreamLinks, AnIdlePipeMakesRoomForANewOne) {
   }
   EXPECT_FALSE(stream.pipes[0]->is_closed()) << "it has an open pull";
   EXPECT_TRUE(stream.pipes[1]->is_closed());
+  // The second Sweep drops a pipe that is still closing.
   stream.links.Sweep();
   stream.links.Sweep();
   EXPECT_EQ(stream.pipes[1].use_count(), 1) << "its other end never answers the close";
@@ -121,6 +127,8 @@ TEST(StreamLinks, AnIdlePipeThatBreaksIsDialedAgainWithoutNotice) {
   EXPECT_EQ(stream.links_down, 0);
 }
 
+// The reader confirms each segment with a *reply*. It holds that back until the pipe's next frame
+// or FlushReplies, so that the reply and the next requests share one message.
 TEST(StreamLinks, TheReplyToASegmentLeavesWithTheNextRequests) {
   ScriptedStream stream({});
   stream.links.Connect(LinkToPeer());
@@ -155,7 +163,8 @@ TEST(StreamLinks, ALargeFirstSegmentIsAnnouncedInAMessageOfItsOwn) {
   EXPECT_EQ(stream.pipes[0]->Drain().at(0).data.size(), 0U);
 }
 
-// How many of `count` segments of 128 KiB a pipe is given at once.
+// How many of `count` segments of 128 KiB a pipe is given at once. It gets half of the bytes that
+// wait, but at most 384 KiB.
 size_t SegmentsQueuedOf(uint64_t count) {
   ScriptedStream stream({});
   stream.links.Connect(LinkToPeer());
@@ -172,6 +181,7 @@ TEST(StreamLinks, AMessageIsLargeOnlyIfOthersFollowIt) {
   EXPECT_EQ(SegmentsQueuedOf(100), 3U);
 }
 
+// A *datagram* is a message between trainers, which a pull can fetch in place of a segment.
 TEST(StreamLinks, ADatagramLeavesWholeAndTheNextOneWaits) {
   ScriptedStream stream({});
   stream.links.Connect(LinkToPeer());
@@ -224,7 +234,7 @@ class FarReader {
     stream.links.Connect(LinkToPeer());
   }
 
-  // An earlier release answers over the newest pipe.
+  // A source of an earlier release answers over the newest pipe, and not over that of the request.
   void Run(int round_trips, bool is_earlier_release) {
     for (int trip = 0; trip < round_trips; ++trip) {
       while (last_id_ - stream.pulls_ended.size() < 32) Pull();
@@ -279,6 +289,7 @@ TEST(StreamLinks, AFarSourceGetsMorePipesAndAllCarryData) {
 
 TEST(StreamLinks, MorePipesLeaveRoomForOtherSources) {
   StreamOptions options;
+  // Further pipes to one peer are dialed only up to half of this limit.
   options.dialed_max = 6;
   FarReader reader(options);
   reader.Run(150, /*is_earlier_release=*/false);
@@ -294,6 +305,7 @@ TEST(StreamLinks, ASourceOfAnEarlierReleaseKeepsOnePipeAndLosesNoPull) {
   EXPECT_GE(reader.stream.pulls_ended.size(), 150U);
 }
 
+// To save processor time, gRPC pauses between its polls of the sockets while data arrives slowly.
 TEST(StreamLinks, PollsPauseOnlyWhileDataIsExpected) {
   constexpr size_t kBytes = 200'000;
   ScriptedStream stream({});
@@ -310,6 +322,8 @@ TEST(StreamLinks, PollsPauseOnlyWhileDataIsExpected) {
   EXPECT_EQ(stream.links.poll_pause(), absl::ZeroDuration());
 }
 
+// ShortenSend keeps gRPC's writes below 64 KiB, which is 7 of its TLS buffers. MSG_EOR keeps the
+// kernel from joining two writes again.
 TEST(ShortSends, ConcernOnlyRunsOfTlsBuffers) {
   const auto shortened = [](std::vector<iovec> parts) {
     msghdr message{};
@@ -326,6 +340,8 @@ TEST(ShortSends, ConcernOnlyRunsOfTlsBuffers) {
   EXPECT_EQ(shortened({{nullptr, 16}, {nullptr, 65'536}}), Result(2, 0)) << "UCX";
 }
 
+// PollPauseFor(requested bytes, bytes a second) is the time in which an eighth of those bytes
+// arrive, or at most 128 KiB. It is at most 3 ms, and 0 below 0.5 ms or 128 KiB requested.
 TEST(PollPause, IsShortAgainstTheOpenPullsAndTheSocketsBuffers) {
   EXPECT_EQ(PollPauseFor(1'000'000, 25e6), absl::Milliseconds(3));
   EXPECT_EQ(PollPauseFor(200'000, 25e6), absl::Milliseconds(1));

@@ -24,7 +24,8 @@ std::vector<uint64_t> RoundsOf(const Curve& curve) {
   return rounds;
 }
 
-// One replica, which reports "loss" and "accuracy".
+// One replica with three curves: "loss", "accuracy", and the one named "". That one is the
+// consensus distance (the replicas' mean squared distance from their average), here 0.0125.
 StatsReport StatsInRound(uint64_t round, ReplicaState state = ReplicaState::kActive) {
   StatsReport stats = testing::SampleStats();
   ReplicaStatsSnapshot& snapshot = stats.replicas[0].snapshot;
@@ -76,12 +77,16 @@ TEST(CurveTest, HasOneFinitePointForARound) {
 TEST(CurveLogTest, ATrainerThatJoinsAgainContinuesItsCurves) {
   CurveLog log;
   log.Add(StatsInRound(5));
+  // When a trainer attaches, the daemon calls KeepOnly, which forgets all replicas but those
+  // listed.
   log.KeepOnly({StatsInRound(5).replicas[0].snapshot});
   log.Add(StatsInRound(0, ReplicaState::kJoining));
   log.Add(StatsInRound(9));
   EXPECT_THAT(LossRounds(log), ElementsAre(5, 9));
 }
 
+// Three things show a new run: the round falls, the replica waits for a start, or the daemon no
+// longer lists the replica.
 TEST(CurveLogTest, ANewRunOfTheSameNameInheritsNothing) {
   CurveLog log;
   log.Add(StatsInRound(5));
@@ -105,6 +110,7 @@ TEST(CurveLogTest, KeepsALimitedNumberOfCurvesAndFreesThoseOfForgottenRuns) {
   log.Add(many);
   log.Add(many);
   EXPECT_EQ(CountCurves(log), CurveLog::kCurvesMax);
+  // The last replica has found no room so far. Once the others are gone, it gets its three curves.
   many.replicas = {many.replicas.back()};
   log.Add(many);
   EXPECT_EQ(CountCurves(log), 3U);
@@ -131,6 +137,7 @@ TEST(CurveRecorderTest, SamplesOncePerPauseAndQuotesNames) {
   for (const absl::Duration after : {0 * pause, pause / 2, pause, pause * 1.5}) {
     recorder.OnPublished(absl::UnixEpoch() + after);
   }
+  // The calls at 0 and at `pause` each take a sample, and Json() takes the third.
   const std::string head = absl::StrCat(R"({"run_id":"a\u0022b\u005c\u000a","replica_id":")",
                                         testing::SampleReplica(0).replica_id.ToString(), "\",");
   EXPECT_EQ(*recorder.Json(),

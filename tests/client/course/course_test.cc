@@ -4,9 +4,10 @@
 //
 // The planner is also called the *course*. A *round* is one exchange of weights, and *local steps*
 // are the steps between two syncs of a weight. The *start* is the early phase of a run, which syncs
-// more often. A *record* is the planner's state in a checkpoint. *Marks* are numbers that travel
-// with the weights, and that replicas merge by maximum. There is no daemon: the fixture invents the
-// outcome of each round.
+// more often and has no outer optimizer. If the model syncs in fragments, one per round, the start
+// lasts four times as long as the learning rate's warm-up, and at least 240 steps. A *record* is
+// the planner's state in a checkpoint. *Marks* are numbers that travel with the weights, and that
+// replicas merge by maximum. There is no daemon: the fixture invents the outcome of each round.
 #include "client/include/weightmesh/course.h"
 
 #include <gtest/gtest.h>
@@ -62,7 +63,8 @@ class CourseTest : public testing::Test {
     Tell(WEIGHTMESH_EVENT_MEASURED, event);
   }
 
-  // Trains up to the step `stop`, and returns the number of rounds on the way.
+  // Trains up to the step `stop`, and returns the number of rounds on the way. A step takes 1 s.
+  // With "auto" a call follows every step, and those with KEEP_ROUND do not count as rounds.
   uint64_t TrainTo(uint64_t stop) {
     const uint64_t rounds_before = rounds_;
     auto event = WEIGHTMESH_INIT(weightmesh_event);
@@ -107,13 +109,16 @@ class CourseTest : public testing::Test {
   weightmesh_record record_ = WEIGHTMESH_INIT(weightmesh_record);
   weightmesh_plan plan_ = WEIGHTMESH_INIT(weightmesh_plan);
   weightmesh_course course_ = {};
-  double transfer_seconds_ = 0.1;
-  uint64_t warm_up_steps_ = 0;
-  uint64_t run_steps_ = 0;  // 0: the planner is not told the run's length
+  double transfer_seconds_ = 0.1;  // the duration of a round
+  uint64_t warm_up_steps_ = 0;     // the learning rate rises up to this step
+  uint64_t run_steps_ = 0;         // 0: the planner is not told the run's length
   uint64_t rounds_ = 0;
   std::string notices_;
 };
 
+// At step 38, a peer's message of the previous round arrives, with the peer's step `heard`. If that
+// is past 38, this replica skips to the peer's following round, 10 steps later. In both cases its
+// own next round is the one after that.
 TEST_F(CourseTest, AutoSkipsOnlyIfAnotherReplicaHasPassedItsStep) {
   for (const uint64_t heard : {38, 39}) {
     transfer_seconds_ = 4.5;  // for rounds at the steps 8, 18, 28 and so on
@@ -127,7 +132,7 @@ TEST_F(CourseTest, AutoSkipsOnlyIfAnotherReplicaHasPassedItsStep) {
     Tell(WEIGHTMESH_EVENT_STEP, event);
     std::copy_n(plan_.marks, WEIGHTMESH_MARKS, event.marks);
     event.round = 1;
-    event.heard_step = heard;  // this replica has published that round at step 28
+    event.heard_step = heard;
     TellOutcome(WEIGHTMESH_EVENT_AFTER_ROUND, event);
     EXPECT_EQ(plan_.step, heard == 38 ? 38 : 49);
     EXPECT_EQ(TrainTo(heard + 19), 0);
@@ -135,6 +140,7 @@ TEST_F(CourseTest, AutoSkipsOnlyIfAnotherReplicaHasPassedItsStep) {
   }
 }
 
+// The rounds are at least twice their duration apart: 4.4 s, so 5 steps.
 TEST_F(CourseTest, TheRoundsOfAutoAreSoRareThatNobodyWaits) {
   transfer_seconds_ = 2.2;
   run_steps_ = 1100;
@@ -145,6 +151,8 @@ TEST_F(CourseTest, TheRoundsOfAutoAreSoRareThatNobodyWaits) {
   EXPECT_EQ(notices_, "");
 }
 
+// `chosen` lists the outer optimizer's values that the library chooses. Before local_steps_from
+// there is no outer step, so all is 0.
 TEST_F(CourseTest, AutoHasNoWarmUpPhaseAndKeepsAGivenStartAndGivenValues) {
   warm_up_steps_ = 100;
   Found();
@@ -161,6 +169,7 @@ TEST_F(CourseTest, AutoHasNoWarmUpPhaseAndKeepsAGivenStartAndGivenValues) {
   EXPECT_EQ(Streaming().outer_rate, 0.5);
 }
 
+// A run is too short if it syncs each weight fewer than four times.
 TEST_F(CourseTest, ARunThatIsTooShortForItsLocalStepsIsToldOnce) {
   given_.local_steps = 30;
   given_.given = WEIGHTMESH_GIVEN_START;
@@ -185,6 +194,7 @@ TEST_F(CourseTest, AResumeKeepsTheWarmUpAndTheChoice) {
   transfer_seconds_ = 4;
   TrainTo(2000);
   Resume(/*has_record=*/true);
+  // During the start, the link sets the interval: 5 steps for a 4 s transfer, times 10 fragments.
   EXPECT_EQ(plan_.local_steps, 50u);
   EXPECT_NEAR(static_cast<double>(TrainToEndOfStart()), 4000, 20);
 }
@@ -227,12 +237,16 @@ TEST_F(CourseTest, WithoutFragmentsAResumeKeepsTheCurveAndTheEndOfTheStart) {
   Found();
   TrainTo(150);
   Resume(/*has_record=*/true);
+  // Without fragments, the start ends 24 steps after the loss has flattened, which takes at least
+  // 200 losses to judge. So those from before the resume must count.
   EXPECT_EQ(TrainToEndOfStart(), 224u);
   TrainTo(500);
   Resume(/*has_record=*/true);
   EXPECT_EQ(TrainTo(600), 5u);
 }
 
+// One mark holds the step at which the local steps begin. "auto" would read it as its interval, but
+// must ignore it, and so has a round in every step on this fast link.
 TEST_F(CourseTest, AResumeWithOtherOptionsLeavesTheMarkOut) {
   given_.local_steps = 20;
   Found();
@@ -245,7 +259,7 @@ TEST_F(CourseTest, AResumeWithOtherOptionsLeavesTheMarkOut) {
 TEST_F(CourseTest, NoConsensusIsDueWhileTheReplicaIsAlone) {
   Found();
   auto event = WEIGHTMESH_INIT(weightmesh_event);
-  event.marks[0] = 22;  // the others wait at step 10
+  event.marks[0] = 22;  // 2 · (10 + 1): the others wait at step 10 for an exact average
   TellOutcome(WEIGHTMESH_EVENT_AFTER_ROUND, event);
   EXPECT_EQ(plan_.consensus_is_due, 1u);
   Tell(WEIGHTMESH_EVENT_AFTER_CONSENSUS, event);
@@ -274,6 +288,8 @@ TEST_F(CourseTest, TheSettingsKeepTheirText) {
 }
 
 TEST_F(CourseTest, TheNoteOnReleasesTakesNoRoomFromTheTrainersSettings) {
+  // With the planner's own settings this makes 252 of the 255 bytes allowed, so "(all trainers need
+  // one release)" must be left out.
   const std::string mine(175, 'x');
   given_.local_steps = 30;
   options_.settings = mine.c_str();
@@ -302,6 +318,8 @@ TEST_F(CourseTest, WrongArgumentsAreRefusedWithTheCure) {
   ExpectRefusal(tell(), "2^47");
 }
 
+// A trainer that was built with an older header passes a shorter struct. Init fills in the 10
+// fragments that are the default of "auto".
 TEST_F(CourseTest, CompletesShorterOptionsAndWritesNothingBehindThem) {
   options_.struct_size = offsetof(weightmesh_options, touch);
   options_.touch = [](uint64_t, uint64_t, int, void*) {};

@@ -172,7 +172,8 @@ void CourseWorld::LoseDaemon(size_t number) {
   StepAlone(&replica);
 }
 
-// The first replica keeps its weights, and goes on as a run of one. The others return to it.
+// Restarts all daemons. The first replica keeps its weights, and goes on as a run of one. The
+// others rejoin it later.
 void CourseWorld::RestartDaemons() {
   ++tally_->restarts;
   while (replicas_.size() > 1) LoseDaemon(1);
@@ -292,7 +293,7 @@ void CourseWorld::Round() {
     event.train_seconds = std::exchange(replica.train_seconds, 0);
     const uint64_t step_before = replica.plan.step;
     SubmitOutcome(&replica, event);
-    // followed_step_ is its step after the round, before it skips any for being slow.
+    // followed_step_ is the replica's step after the round, before it skips any for being slow.
     Require(!replica.IsSettled() || followed_step_ == step_before,
             "a join makes no other replica skip");
     ++replica.rounds;

@@ -3,8 +3,10 @@
 // flattening loss.
 //
 // A *round* is one exchange of weights, and the interval (or *stride*) is the number of steps
-// between two. A replica's *need* is the number of steps that its transfer takes. The replicas
-// share their state as one 64-bit *word*, which they merge by maximum, so it may only grow.
+// between two. A replica's *need* is the number of steps that its transfer from one peer takes. The
+// stride is kept between 1.05 and 1.2 times peers · need, rounded up, and is at most 100. A choice
+// holds for 10 strides. The replicas share their state as one 64-bit *word*, which they merge by
+// maximum, so it may only grow.
 #include "client/src/course/interval_choice.h"
 
 #include <gtest/gtest.h>
@@ -22,7 +24,7 @@ namespace weightmesh::client {
 namespace {
 
 constexpr uint64_t kReplicas = 4;
-constexpr uint64_t kSources = 2;
+constexpr uint64_t kSources = 2;  // the peers of each round
 
 // Returns the interval at each of the first `steps` steps, if the slowest link has this `need`. The
 // choice is rebuilt from its word in every step, so the word must hold all of its state.
@@ -52,6 +54,7 @@ TEST(IntervalChoiceTest, TheSlowestLinkDecides) {
   }
 }
 
+// A need of 8 gives ceil(1.05 · 2 · 8) = 17. A change may take two choices, or 20 strides, to show.
 TEST(IntervalChoiceTest, FollowsALinkThatChanges) {
   const std::vector<uint64_t> intervals =
       IntervalsOf([](uint64_t step) { return step >= 300 && step < 1200 ? 8 : 0.3; }, 2000);
@@ -85,15 +88,20 @@ TEST(IntervalChoiceTest, AReplicaThatChoosesLateMakesTheSameWord) {
     early.Advance(step, IntervalChoice::kStrideMax, kSources);
   late.Advance(95, IntervalChoice::kStrideMax, kSources);
   EXPECT_EQ(late.word(), early.word());
+  // The first choice, at step 30, gives a stride of 2. So the next ones are at 50, 70, 90 and 110.
   EXPECT_EQ(late.until(), 110u);
 }
 
 TEST(IntervalChoiceTest, TheWordKeepsItsEncoding) {
   IntervalChoice choice = IntervalChoice::First(100, /*is_auto=*/false, kReplicas);
   choice.ReportNeed(1, 115, kReplicas);
+  // The fields are the step of the next choice, the first stride, and 32 · log2(need · 1024).
   EXPECT_EQ(choice.word(), uint64_t{130} << 24 | 3 << 13 | 320);
 }
 
+// Share returns how many of the 30 local steps this replica takes. The word holds the fastest
+// speed, on a scale of 8 per doubling. A new search for that speed begins every 8 rounds, and the
+// previous search still counts. So the speed of round 5 is forgotten in round 16.
 TEST(PaceTest, OnePauseIsNoSlownessAndAFastReplicaThatLeftIsForgotten) {
   Pace pace(30);
   uint64_t word = 0;
@@ -105,6 +113,8 @@ TEST(PaceTest, OnePauseIsNoSlownessAndAFastReplicaThatLeftIsForgotten) {
   }
 }
 
+// The curve must count as flattened at a step from `first` to `last`. That takes at least 200
+// losses. A loss that has not fallen counts as flattened from step 1000 on.
 TEST(LossCurveTest, TheEndOfTheSteepPartFollowsTheCurve) {
   const auto falling = [](double step, double length) { return 2 + 3 * std::exp(-step / length); };
   struct Case {

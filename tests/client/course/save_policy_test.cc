@@ -3,7 +3,9 @@
 // combinations of flags, and counts the writes over a simulated day.
 //
 // PlanSave is a pure function of the *facts* at a step's end, such as pending signals and the age
-// of the last checkpoint. A *patient* stop is one that waits for the script's own next save.
+// of the last checkpoint. Its plan says whether to average the replicas, what to write, and what
+// the trainer does afterwards (the *sequel*). A *patient* stop waits for the script's own next
+// save.
 #include "client/src/course/save_policy.h"
 
 #include <gtest/gtest.h>
@@ -30,6 +32,7 @@ TEST(SavePolicy, TheRulesHoldInEverySituation) {
       &Facts::checkpoint,       &Facts::stop,        &Facts::at_next_save,   &Facts::script_saves,
       &Facts::script_has_saved, &Facts::may_restart, &Facts::is_periodic,    &Facts::is_outdated,
       &Facts::is_writing,       &Facts::has_failed};
+  // The low bits are the flags. The rest is the `boundary`, such as the end of a step or an epoch.
   for (uint64_t bits = 0; bits >> kFlags.size() <= WEIGHTMESH_AFTER_RUN; ++bits) {
     Facts facts = {};
     for (size_t k = 0; k < kFlags.size(); ++k) facts.*kFlags[k] = bits >> k & 1;
@@ -71,6 +74,9 @@ int WritesInADay(Facts facts, uint64_t write_minutes) {
   return writes;
 }
 
+// A day has 1,440 minutes. Writes of 18 minutes are 5 · 18 = 90 minutes apart. At the end of an
+// epoch, a write is due after only one minute. With the user's own interval (`has_interval`), they
+// follow each other without a pause.
 TEST(SavePolicy, UploadsTakeAFifthOfTheTimeUnlessTheUserHasChosen) {
   Facts facts = With({&Facts::is_periodic});
   EXPECT_EQ(WritesInADay(facts, 1), 144);

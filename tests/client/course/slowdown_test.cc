@@ -139,8 +139,9 @@ class TimedRun : private CourseDriver::Trainer {
   std::mt19937_64 random_{options_.seed};
 };
 
-// Repeats a run for fast and slow links, and for each offset of the change between two choices of
-// the stride.
+// Repeats a run for fast and slow links, and shifts the change against the choices of the stride.
+// `seconds_since_change` returns the duration of a step, given the replica and the number of steps
+// since the change (`age`, which is negative before it).
 void ForEachRun(size_t replicas, const std::function<double(size_t, int64_t)>& seconds_since_change,
                 const std::function<void(const TimedRun&, uint64_t)>& check) {
   for (const uint64_t local_steps : {2, 8, 24, 90}) {
@@ -157,7 +158,8 @@ void ForEachRun(size_t replicas, const std::function<double(size_t, int64_t)>& s
   }
 }
 
-// The first `fast` replicas keep their speed, and the others follow `seconds`.
+// The first `fast` replicas keep their speed, and the others follow `seconds`. Replica 0 trains for
+// 500 s, and must wait less than 15 s in all.
 void ExpectSmallCost(size_t replicas, size_t fast, const std::function<double(int64_t)>& seconds) {
   double most = 0;
   ForEachRun(
@@ -204,6 +206,7 @@ TEST(SlowdownTest, OneThatIsFastAgainSoonTakesEveryStep) {
       3, [](size_t k, int64_t age) { return k == 2 && age >= 0 && age < 400 ? 0.9 : kFastSeconds; },
       [](const TimedRun& run, uint64_t /*local_steps*/) {
         EXPECT_LT(run.waited(0), 15);
+        // While it is slow, replica 2 has time for 0.25 / 0.9 of the 400 steps: over a quarter.
         EXPECT_GT(run.taken(2), kTimedSteps - 400 + 400 / 4 - 10);
         EXPECT_EQ(run.taken(2, 1000), kTimedSteps - 1000);
       });

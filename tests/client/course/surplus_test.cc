@@ -24,6 +24,7 @@ CourseSettings SettingsWith(uint64_t local_steps, uint64_t fragments) {
 }
 
 // The others take one step in each iteration of this replica, until they reach their last step.
+// Every test begins at step 100, after 100 iterations.
 class SurplusTest : public testing::TestWithParam<CourseSettings>, private CourseDriver::Trainer {
  protected:
   enum class End : uint8_t { kLeave, kConsensus, kSilence };
@@ -35,6 +36,8 @@ class SurplusTest : public testing::TestWithParam<CourseSettings>, private Cours
     Iterate(100);
   }
 
+  // The others take `steps` steps without this replica, which jumps to their step in its next
+  // round.
   void Pause(uint64_t steps) {
     others_step_ += steps;
     has_paused_ = true;
@@ -143,10 +146,14 @@ TEST_P(SurplusTest, ALoopWithoutAJumpCountsEveryStep) {
   EXPECT_EQ(notices_, "");
 }
 
+// After 150 iterations the run is at step 210. The loop now asks for the consensus of step 150,
+// which is over, and is told that it lags. The fifth call in a row waits for a new consensus
+// (AGREE), so that a loop of retries ends.
 TEST_P(SurplusTest, OnlyTheCallThatTheRunHasHadIsSkippedAndARetryLoopEnds) {
   Pause(60);
   Iterate(20);
   weightmesh_event over = {};
+  // The + 1 marks that consensus as over.
   over.marks[MaxRegisters::kConsensus] = MaxRegisters::ConsensusAt(150) + 1;
   Submit(WEIGHTMESH_EVENT_MARKS, over);
   Iterate(30);

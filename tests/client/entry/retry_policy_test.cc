@@ -11,7 +11,8 @@ namespace weightmesh::client::retry_policy_test {
 namespace {
 
 // The inputs of one call, and then the expected answer. `setback` is the kind of failure, and
-// `patience_ms` how long the next try waits for other replicas.
+// `patience_ms` how long the next try waits for other replicas (0: as long as the first). A kind
+// with a limit has a row on each side of it.
 struct Case {
   weightmesh_setback setback;
   uint64_t failures, elapsed_ms, last_try_ms;
@@ -27,6 +28,7 @@ TEST(RetryPolicyTest, EachSetbackHasItsLimitAndItsPause) {
       {WEIGHTMESH_RUN_NOT_READY, kMany, kMany, kMany, 1, 200, 0},
       {WEIGHTMESH_STALE_NEWS, 20, 3999, 0, 1, 200, 0},
       {WEIGHTMESH_STALE_NEWS, 1, 4000, 0, 0, 200, 0},
+      // The pause is ten times as long as the last try, but between 1 and 10 s.
       {WEIGHTMESH_STILL_ALONE, 0, 0, 0, 1, 1000, 30'000},
       {WEIGHTMESH_STILL_ALONE, 1, 0, 250, 1, 2500, 30'000},
       {WEIGHTMESH_STILL_ALONE, kMany, kMany, kMany, 1, 10'000, 30'000},
@@ -36,6 +38,7 @@ TEST(RetryPolicyTest, EachSetbackHasItsLimitAndItsPause) {
       {WEIGHTMESH_SHARDS_APART, 5, 0, 0, 0, 0, 0},
       {WEIGHTMESH_NO_BLOB, 50, 9999, 0, 1, 200, 0},
       {WEIGHTMESH_NO_BLOB, 1, 10'000, 0, 0, 200, 0},
+      // The wait for a replica that sends its weights doubles with each failure, from 5 to 120 s.
       {WEIGHTMESH_NO_DONOR, 0, 0, 0, 1, 200, 5000},
       {WEIGHTMESH_NO_DONOR, 3, 0, 0, 1, 200, 40'000},
       {WEIGHTMESH_NO_DONOR, kMany, kMany, 0, 1, 200, 120'000},

@@ -4,8 +4,9 @@
 //
 // A *founder* is a replica that takes part in the start, and its Disk says what it holds. A *job*
 // stays the same across resumes, so files of kOther and kThird are leftovers of other experiments.
-// To *start over* is to ignore the checkpoints on request. A founder's *entry* is its request to
-// the daemons, which compare only steps when they pick the weights to copy.
+// Each start of a job is a *run*. A founder's *entry* is its request to the daemons, which compare
+// only steps when they pick the weights to copy. If the choice differs from theirs, the founders
+// enter again.
 #include "client/src/entry/start_choice.h"
 
 #include <gtest/gtest.h>
@@ -28,6 +29,15 @@ constexpr uint64_t kLater = 2000;
 constexpr uint64_t kRequest = 77;
 constexpr uint64_t kStartOverStep = uint64_t{1} << 46;
 
+// The methods describe special cases:
+// - First: the user has started the job on this machine.
+// - OfRun: a run with the present name has written the file.
+// - OfOldRelease: release 0.5, which stored no job id, has written the file.
+// - AloneFrom: the replica was cut off from that step on. Its later steps count a quarter.
+// - Quantized: the replica has trained from an 8-bit copy of the model. Its steps count half.
+// - Named: the script has asked for this file, such as a base model.
+// - Asks: the user now asks to *start over*, which ignores the checkpoints.
+// - StartedOver: such a request has begun the file's job.
 struct Disk : weightmesh_holder {
   Disk With(uint64_t weightmesh_holder::*field, uint64_t value = 1) const {
     Disk changed = *this;
@@ -57,6 +67,7 @@ Disk File(uint64_t job, uint64_t step, uint64_t saved_at = kNow) {
 }
 
 Disk Damaged() { return Empty().Unusable(); }
+// Weights that the script itself has loaded.
 Disk Loaded(uint64_t step) { return File(0, step, 0).With(&Disk::holds, WEIGHTMESH_HOLDS_WEIGHTS); }
 
 struct Row {
@@ -89,7 +100,8 @@ std::vector<Row> Endings() {
   };
 }
 
-// Some machines hold files of other jobs.
+// Some machines hold files of other jobs. The job of the newest file wins, unless another job has
+// as many files, or the first machine's. OfRun settles such a dispute, and vetoes a job without it.
 std::vector<Row> OtherJobs() {
   const auto resumes = WEIGHTMESH_RESUME;
   const auto unclear = WEIGHTMESH_WHICH_JOB;
@@ -224,6 +236,8 @@ TEST(StartChoiceTest, AnOrdinaryResumeNeedsOneEntry) {
   EXPECT_FALSE(ChooseStart(founders, 9).enters_again);
 }
 
+// CountSteps(joiner, run) is the number of steps that a joiner's file may claim against a run that
+// already trains. The weights with more steps win. Steps that were taken alone never count.
 TEST(StartChoiceTest, OnlyStepsOfTheJobCountAgainstARun) {
   const Disk file = File(kJob, 300).AloneFrom(200);
   const Disk resumed = File(kJob, 0);

@@ -5,9 +5,8 @@
 // With local_steps="auto", all replicas share a *global model*. Each sends its *update* (its
 // weights minus that model) for a slice of the model, a *segment*, to the replica that *owns* the
 // segment. The owner combines the updates into an *outer step*, and broadcasts it. A segment
-// consists of *pieces*, and a *code* is the quantized form of their values. A segment's *record*
-// lists the updates that it contains. A *lineage* identifies the weights that descend from one
-// initial model.
+// consists of *pieces*, each a part of one tensor, and a *code* is the quantized form of their
+// values.
 #include <gtest/gtest.h>
 
 #define XXH_INLINE_ALL
@@ -30,6 +29,7 @@
 namespace weightmesh::client::global {
 namespace {
 
+// A *lineage* identifies the weights that descend from one initial model. It seeds the checksum.
 constexpr uint64_t kDatagramLineage = 5;
 
 std::vector<float> NormalValues(size_t count) {
@@ -131,6 +131,8 @@ TEST(GlobalCode, ThePassesGiveEqualBitsOnEveryCpu) {
   }
 }
 
+// The outer step orthogonalizes only a *matrix*, whose sides differ by a factor of at most 16. An
+// embedding table is longer.
 TEST(GlobalCode, AShardIsAMatrixIfTheWholeTensorIsOne) {
   const auto is_matrix = [](uint64_t rows, uint64_t columns, uint64_t shards) {
     const TensorShape shard = {
@@ -166,6 +168,7 @@ TEST(GlobalCode, ADatagramThatIsDamagedOrOfAnotherLineageIsDropped) {
   }
 }
 
+// A *copy* sends a whole segment, with the *record* of which senders' updates it contains.
 TEST(GlobalCode, ACopyCarriesTheFullestRecordInOneDatagram) {
   const Layout layout(std::vector<TensorShape>{{.parameters = 200}, {.parameters = 7}},
                       /*replicas=*/1);
@@ -189,6 +192,9 @@ TEST(GlobalCode, ACopyCarriesTheFullestRecordInOneDatagram) {
   EXPECT_TRUE(*std::get<CopyMessage>(read.messages.at(0)).record == record);
 }
 
+// Each outer step has two updates: one of sender 0, and one of a new sender. A record keeps twice
+// as many senders as its fullest step had, plus kSpareSenders. HasSettled says whether an update
+// must be ignored. Its second argument is the `training` at which that update began.
 TEST(GlobalCode, ARecordForgetsSendersThatHaveGoneAndNeverTakesTheirUpdatesAgain) {
   Record record;
   for (uint32_t session = 1; session <= 1000; ++session) {
@@ -210,6 +216,7 @@ TEST(GlobalCode, ACapPassesItsRateAndSavesUpOneSecond) {
   for (int tick = 1000; tick <= 2000; ++tick) {
     for (cap.SetTime(tick / 100.0, 1e6); cap.is_open(); cap.Spend(25e3)) passed += 25e3;
   }
+  // Ten seconds at 1e6 bytes a second, plus the one that was saved up.
   EXPECT_NEAR(passed, 11e6, 25e3);
 }
 
@@ -291,8 +298,9 @@ TEST(GlobalCode, TheMomentumBacksOffWhereTheDecayOutrunsIt) {
     for (int k = 0; k < 50; ++k) reduction.Compute(&scratch);
     return DecodeSegment(*reduction.segment, *reduction.result.code)[0];
   };
-  // The momentum adds kMomentumWeight = 1.5 (momentum.cc). That halves if the decay removes
-  // kHalvingDecay = 0.25 of a weight within the momentum's memory.
+  // The updates have the mean 1, so the momentum m tends to 1. They disagree so much that the noise
+  // ratio r is at its limit, √4. The step is √r + 1.5 · (r - 1) · m. The 1.5 halves if weight decay
+  // removes 0.25 of a weight within the momentum's memory of 60 steps, which is 6 of these updates.
   EXPECT_NEAR(gain(0.001F), std::sqrt(2) + 1.5, 0.01);
   EXPECT_NEAR(gain(0.25F / 6), std::sqrt(2) + 0.75, 0.01);
 }
@@ -351,8 +359,9 @@ TEST(GlobalCode, TheSpectrumsFilterIsRightForAnyShapeOnEveryCpu) {
 }
 
 TEST(GlobalCode, OrthogonalizationLevelsTheSingularValuesAndKeepsTheLengthAndTheZeros) {
-  const float levels[] = {1.047, 0.983, 0.589, 0.448,
-                          0.476, 0.593, 0.772, 1.000};  // one weighted Halley step, over the last
+  // The matrix has the singular values 1 + k². `levels` has what one step of the weighted Halley
+  // iteration (orthogonalize.cc) makes of each, relative to the last.
+  const float levels[] = {1.047, 0.983, 0.589, 0.448, 0.476, 0.593, 0.772, 1.000};
   for (const size_t columns : {8, 24}) {
     std::vector<float> matrix(192);
     for (size_t k = 0; k < 8; ++k)

@@ -4,8 +4,7 @@
 // With local_steps="auto", all replicas share a *global model*. Each sends its *update* (its
 // weights minus that model) for a slice of the model, a *segment*, to the replica that *owns* the
 // segment. The owner combines the updates into an *outer step*, and broadcasts it. A large model
-// has about 100,000 segments, so the product cannot afford to scan them in each step. Messages
-// travel in *datagrams*, and a *copy* is a whole segment sent to a replica that lacks it.
+// has about 100,000 segments, so the product cannot afford to scan them in each step.
 #include <gtest/gtest.h>
 
 #include <numeric>
@@ -42,8 +41,9 @@ TEST(GlobalSize, TheUpdateQueueGivesWhatAScanOfAllSegmentsGives) {
     const size_t window = 1 + random() % 12;
     queue.Fit(window);
     const double now = time();
-    // The reference scan, in order of rank. The sync interval is 3 steps, and only the first
-    // `window` segments of each owner may send.
+    // The reference scan, in order of rank. The sync interval is 3 steps, counted from `free_at`,
+    // and only the first `window` segments of each owner may send. A segment `is_open` while its
+    // update awaits an outer step.
     std::map<PeerId, size_t> seen;
     std::set<PeerId> waiting;
     std::vector<uint32_t> due;
@@ -103,7 +103,8 @@ TEST(GlobalSize, APausedTrainerIsOwedAllStepsInFourBytesAWeight) {
   }
 }
 
-// Refine replaces a joiner's 8-bit values with exact ones, and returns whether it did.
+// A *copy* sends a whole segment to a joiner. Refine replaces the joiner's 8-bit values with exact
+// ones, and returns whether it did.
 TEST(GlobalSize, AnExactCopyCountsAlthoughAStepHasOvertakenIt) {
   const Layout layout(std::vector<TensorShape>{{.parameters = 1024}}, /*replicas=*/1);
   GlobalModel owner(&layout);
@@ -125,6 +126,7 @@ TEST(GlobalSize, AnExactCopyCountsAlthoughAStepHasOvertakenIt) {
   EXPECT_FALSE(joiner.Refine(exact));
 }
 
+// A datagram has room for 10 of the 13 messages. `wants_full` says that more are about to come.
 TEST(GlobalSize, WhileMoreIsComingOnlyFullDatagramsLeave) {
   Outbox outbox(100);
   Outbox::Limits limits = {.datagrams = 8,

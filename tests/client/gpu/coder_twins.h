@@ -46,6 +46,7 @@ class CoderTwins {
     EXPECT_TRUE(Gpu::Open(on_gpu_->data(), &gpu_).ok());
   }
 
+  // `memory` says whether the GPU keeps a copy of g, or reads it in host memory.
   Status MakeCoder(weightmesh_memory memory) {
     return MakeTriedCoder(gpu_.get(), device_.stream(), g_, memory, &coder_, &warning_);
   }

@@ -25,6 +25,8 @@ std::vector<CoderTwins::Shape> FewTiles() {
   return std::vector<CoderTwins::Shape>(20, {.rows = 7, .columns = 45});
 }
 
+// With WEIGHTMESH_HOST the global model stays in host memory, and the coder must take less than a
+// tenth of its size on the GPU. WEIGHTMESH_CUDA asks for a whole copy there.
 TEST(GpuCoderLimits, TakesLessOfTheGpuThanTenFragmentsUnlessAsked) {
   const std::vector<float> global(8 << 20);
   const weightmesh::Gpu device;

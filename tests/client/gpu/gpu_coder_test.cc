@@ -76,6 +76,7 @@ TEST(GpuCoder, GivesTheBitsOfTheCpuForRandomPasses) {
     ASSERT_TRUE(twins.MakeCoder(memory).ok());
     ASSERT_EQ(twins.warning(), "");
     for (int exchange = 0; exchange < 4; ++exchange) twins.ExpectEqualExchange();
+    // A largest magnitude above kLargest is how the coder reports a value that is not finite.
     for (const float value : {NAN, INFINITY, -INFINITY})
       EXPECT_GT(twins.MeasureWith(value).largest, update_code::kLargest);
   }

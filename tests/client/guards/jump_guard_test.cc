@@ -3,9 +3,10 @@
 // distances that have become normal.
 //
 // A *round* is one exchange of weights with some peers, the *sources*. The *stride* is the number
-// of steps between two rounds. A round is *calm* if no distance in it is unusual, and a source is
-// *far* if its distance is. After a jump of its own, a replica watches whether it keeps jumping (a
-// *repeat*), and whether the sources move as much.
+// of steps between two rounds, and the usual distance grows in proportion to it. A round is *calm*
+// if no distance in it is unusual, and a source is *far* if its distance is. A far source is kept
+// out for kRoundsKeptOut = 2 rounds, and is then averaged after all. After a jump of its own, a
+// replica watches whether it keeps jumping (a *repeat*), and whether the sources move as much.
 #include "client/src/guards/jump_guard.h"
 
 #include <gtest/gtest.h>
@@ -15,8 +16,9 @@
 namespace weightmesh::client {
 namespace {
 
-// A `difference` is a squared distance. A distance counts as far above 100 times the usual one, so
-// the tests probe with 99 * 99 and 101 * 101. The usual difference begins as 1.
+// A `difference` is a squared distance, or 0 if the round has averaged nothing. EndRound takes the
+// round's largest one. A distance counts as far above 100 times the usual one, so the tests probe
+// with 99 * 99 and 101 * 101. The usual difference begins as 1.
 class JumpGuardTest : public testing::Test {
  protected:
   using Finding = JumpGuard::Finding;
@@ -96,6 +98,7 @@ TEST_F(JumpGuardTest, LetsAFarSourceInAlthoughMostRoundsBringNothing) {
   EXPECT_FALSE(guard_.IsFar(kJump));
 }
 
+// SeeFarSource takes the round in which the source has published its weights.
 TEST_F(JumpGuardTest, CountsAFarSnapshotOnceHoweverOftenItIsRead) {
   for (const uint64_t published : {7, 7, 7, 7, 8}) {
     EXPECT_TRUE(guard_.IsFar(kJump));
@@ -114,6 +117,7 @@ TEST_F(JumpGuardTest, GuardsAgainWhenTheFarSourceIsBack) {
 }
 
 TEST_F(JumpGuardTest, TakesTheOwnStepsForUsualWhenTheSourcesTakeThemToo) {
+  // Four such rounds make the distance usual.
   JumpAgain(kAllMove, 4);
   EXPECT_FALSE(guard_.IsFar(2 * kJump));
   EXPECT_TRUE(guard_.IsFar(kJump * kJump));

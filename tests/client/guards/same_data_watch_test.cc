@@ -3,8 +3,13 @@
 // cause a finding.
 //
 // With the same batches, only rounding separates the replicas, so the watch compares their distance
-// with the size of their steps. A *round* is one exchange of weights, and the *wire* is its number
-// format. The watch looks only during some stretches of rounds, its *sessions*.
+// with the size of their steps. Early in a run, three small distances in a row are a finding.
+// Dropout keeps replicas apart despite the same batches, so a slower test looks at how much of
+// their noise they share.
+//
+// A *round* is one exchange of weights, and the *wire* is its number format. With `fragments`, each
+// weight is synced once in so many rounds. The watch looks only during *sessions*, with pauses of a
+// quarter of the rounds so far. So a finding late in a run takes longer.
 #include "client/src/guards/same_data_watch.h"
 
 #include <gtest/gtest.h>
@@ -110,6 +115,7 @@ class TwoReplicas {
         *x += k < scenario_.decaying_tensors ? -1e-3f * *x : *move;
       }
     }
+    // A weight's *pull* is what the average with the peer adds to it.
     std::vector<float> pulls(own.size());
     for (size_t i = 0; i < own.size(); ++i) {
       pulls[i] =
@@ -236,6 +242,7 @@ TEST(SameDataWatchTest, ItSeldomLooksAtAHealthyRun) {
   EXPECT_LT(replicas.watched_rounds(), 500);
 }
 
+// Without lockstep, only the first rounds average weights of the same step.
 TEST(SameDataWatchTest, WithoutLockstepTheFirstRoundDecides) {
   const SameDataOptions options = {.is_lockstep = false};
   ExpectFinding({.options = options}, /*round_max=*/1);

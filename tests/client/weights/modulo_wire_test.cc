@@ -4,8 +4,9 @@
 //
 // The receiver (*reader*) infers the high bits from its own weights. That works while the two
 // differ by less than the *reach*, half of the *period* after which the codes repeat. A *range* is
-// a run of weights with one quantization step, its *unit*. Its *check* sums the high bits, each
-// times a *key*. A wrong guess is a *miss*, and such a range must not be averaged (*mixed*).
+// a run of up to 2,048 weights with one quantization step, its *unit*. A *whole* is a weight in
+// units, rounded to an integer. A range's *check* sums the high bits of its wholes, each times a
+// *key*. A wrong guess is a *miss*, and such a range must not be averaged (*mixed*).
 #include "proto/modulo_wire.h"
 
 #include <gtest/gtest.h>
@@ -32,6 +33,7 @@ TEST(ModuloWireTest, ABlockIsWhatTheHeaderDescribes) {
   for (const WireFormat wire : kModuloWires) {
     const size_t bits = WireBits(wire);
     const size_t row = 512 / bits;
+    // A range ends with its tensor, and at each multiple of 2,048.
     const size_t bounds[] = {0, 333, 2048, 2601};
     const FragmentedModel model = MakeFragmentedModel({.tensors = {333, 2268}}, wire);
     std::mt19937 random(1);
@@ -41,8 +43,10 @@ TEST(ModuloWireTest, ABlockIsWhatTheHeaderDescribes) {
     std::vector<uint8_t> expected(model.arena.segments[0].padded_bytes);
     for (size_t range = 0; range < 3; ++range) {
       const float unit = UnitOfScale(HeaderOf(a, range).scale);
+      // `scale` packs the high 22 bits of the range's first weight and 10 bits of the unit.
       RangeHeader header = {Fp32Bits(a.x[bounds[range]]) >> 10 << 10 | Fp32Bits(unit) >> 21, 0};
       for (size_t i = bounds[range]; i < bounds[range + 1]; ++i) {
+        // The encoder rounds by adding the float 1.5 · 2^23, whose bits are 0x4b400000.
         const auto whole = static_cast<uint32_t>(std::lrint(a.x[i] * (1 / unit)) + 0x4b400000);
         // A whole row is 16 words of 32 bits, and weight i lies in word i % 16. The weights after
         // the last whole row lie in their order. `place` counts bits.
@@ -58,6 +62,8 @@ TEST(ModuloWireTest, ABlockIsWhatTheHeaderDescribes) {
   }
 }
 
+// ModuloUnit(wanted, largest weight) rounds up to 1, 1.25, 1.5 or 1.75 times a power of two. The
+// result lies between 2^-58 and 2^124, and is at least 2^-21 times the largest weight.
 TEST(ModuloWireTest, AUnitIsRoundedUpAndHasLimits) {
   EXPECT_EQ(ModuloUnit(1, 1), 1);
   EXPECT_EQ(ModuloUnit(1.01f, 1), 1.25f);
@@ -71,6 +77,7 @@ TEST(ModuloWireTest, AUnitIsRoundedUpAndHasLimits) {
 }
 
 TEST(ModuloWireTest, TheReaderTakesTheNearestWhole) {
+  // The unit is 0.5.
   const ModuloGrid grid = GridOfScale(ModuloScale(0.5f, 0));
   for (const uint32_t bits : {4u, 8u}) {
     const float reach = 0.5f * static_cast<float>(1u << (bits - 1));
@@ -91,6 +98,7 @@ TEST(ModuloWireTest, NoTwoKeysAreEqualOrOpposite) {
   std::set<uint32_t> keys;
   uint32_t sum = 0;
   for (uint32_t i = 0; i < kStreamRangeParameters; ++i) {
+    // With 4 low bits, the whole 16 has the high bits 1, so its term is the bare key.
     const uint32_t key = CheckTerm(4, i, 16);
     EXPECT_EQ(key % 2, 1u);
     EXPECT_TRUE(keys.insert(key).second && keys.insert(0 - key).second) << i;
@@ -111,7 +119,9 @@ TEST(ModuloWireTest, ARangeOutOfReachIsNeverMixed) {
     const float period =
         UnitOfScale(HeaderOf(b, 0).scale) * static_cast<float>(1u << WireBits(wire));
     for (size_t trial = 0; trial < 300; ++trial) {
-      // Misses whose sum is 0, also in one lane or one row; or one that is far beyond the unit.
+      // Two misses in opposite directions, also in one vector lane or row, or else a single very
+      // large one. All lie in the first range. The second range is still averaged with b's, which
+      // is 0.001 higher.
       std::vector<float> own = start;
       const size_t first = random() % 1024;
       const size_t apart[] = {1, 16, 128, 1 + random() % 1000};
@@ -171,6 +181,7 @@ TEST(ModuloWireTest, AnyNumberOfPeersIsMixedWithoutOneThatIsOutOfReach) {
   }
 }
 
+// The tensor is like an attention mask, filled with the most negative float.
 TEST(ModuloWireTest, AMaskStaysFiniteWhenUnitsDiffer) {
   for (const WireFormat wire : kModuloWires) {
     const FragmentedModel model = MakeFragmentedModel({.tensors = {200}}, wire);

@@ -3,9 +3,14 @@
 // script's edits alone. The C functions of weightmesh/outer.h are tested, too.
 //
 // The *outer step* is the optimizer step, with momentum, that is applied to the averaged change of
-// the weights, as in DiLoCo. Its *gain* is the factor by which it amplifies steady progress. A
-// *turn* is the training between two syncs of the tensor. As in streamer.h, x is the weights, y
-// their published copy, w the average with the peers, and s the outer optimizer's buffer.
+// the weights, as in DiLoCo. With x the weights, y their published copy, w the average with the
+// peers, and s the outer optimizer's buffer:
+//
+//   e = w - s;   s += rate · e;   x = w + lead · e,   where lead = momentum + rate - 1
+//
+// With `replaces`, that x overwrites the training done since the publish. Rate 1 with lead 0 only
+// averages. The *full* step has rate 0.55 and momentum 0.85, so its lead is 0.40. A *turn* is the
+// training between two syncs of the tensor.
 #include "client/src/weights/outer_rule.h"
 
 #include <gtest/gtest.h>
@@ -23,12 +28,14 @@ namespace weightmesh::client {
 namespace {
 
 constexpr uint32_t kSeeds = 20;
+// The library chooses the step, the user gives the full one, or there is none. `has_begun` says
+// that the warm-up phase is over.
 constexpr OuterOptions kChosen = {.has_begun = true, .local_steps = 30, .rate = {}, .momentum = {}};
 constexpr OuterOptions kGiven = {
     .has_begun = true, .local_steps = 30, .rate = 0.55, .momentum = 0.85};
 constexpr OuterOptions kNone = {.has_begun = true, .local_steps = 30, .rate = 1, .momentum = 0};
 
-// With e = w - s, a step is s += rate · e, and x moves to w + lead · e.
+// The factor by which `step` amplifies steady progress.
 double GainOf(const OuterStep& step) { return step.rate / (step.rate - step.lead); }
 
 // A tensor that an optimizer pulls to `best`, with noise. It has no peers, so the average w is y.
@@ -59,6 +66,7 @@ class Training {
     const OuterStep step =
         rule_.Choose(0, options_, {after_last_sync_, y, x, measure, steps, is_trained});
     for (size_t i = 0; i < x.size(); ++i) {
+      // The peers' difference (`pull`) is 0, so their factors of 0.5 have no effect.
       StepWeight({0.5f, 0.5f, kLargestFp32}, step, step.rate == 1, step.replaces != 0, y[i], 0,
                  &s_[i], &x[i]);
     }
@@ -109,6 +117,7 @@ class Training {
   std::vector<float> after_last_sync_;
 };
 
+// The second argument of OuterStepFor is the tensor's strength, from 0 (no momentum) to 1 (full).
 TEST(OuterRuleTest, TheGainFollowsTheLocalStepsAndVanishesAtOne) {
   const OuterStep one =
       OuterStepFor({.has_begun = true, .local_steps = 1, .rate = {}, .momentum = {}}, 1);
@@ -176,6 +185,7 @@ TEST(OuterRuleTest, OrdinaryTrainingKeepsTheGivenValuesWithoutLimitsOrWords) {
     for (int turn = 0; turn < 200; ++turn) {
       const OuterStep step = run.Turn();
       ASSERT_TRUE(step.rate == 0.55f && step.lead == 0.40f && step.replaces == 1) << seed;
+      // `low` and `high` would limit the weights that the step produces.
       ASSERT_TRUE(step.low == -kLargestFp32 && step.high == kLargestFp32) << seed;
     }
     EXPECT_TRUE(run.warnings.empty()) << seed;
@@ -201,8 +211,9 @@ TEST(OuterRuleTest, MoreLocalStepsAreNoJumpWhateverTheFirstTurnHad) {
   }
 }
 
-// After the change the tensor must stay as near to it as its own noise allows.
-// Only the first `checked` weights are compared.
+// Checks that the first `checked` weights stay where the script's `change` has put them, apart from
+// the training's noise. The seeds cover chosen and given steps, and a change before and during the
+// exchange.
 void ExpectChangeToStay(const Training::Script& change, size_t checked) {
   for (uint32_t seed = 0; seed < 4 * kSeeds; ++seed) {
     SCOPED_TRACE(seed);
@@ -263,6 +274,7 @@ TEST(OuterRuleTest, WeightsStayWithinTheirClamp) {
       ASSERT_EQ(std::ranges::max(run.x), 1.0f) << seed;
       ASSERT_TRUE(turn < 10 || step.lead > 0) << seed;
     }
+    // Once the script stops clamping, the step has no upper limit any more.
     EXPECT_EQ(run.Turns(3).high, kLargestFp32) << seed;
   }
 }
@@ -295,6 +307,7 @@ TEST(OuterRuleTest, ATensorThatIsNotTrainedHasNoOuterStep) {
 }
 
 TEST(OuterRuleTest, TheFunctionsForCGiveTheStepAndNameWrongArguments) {
+  // The *places* are the indices of the weights that the rule samples: at most 512 of a tensor.
   uint64_t places[WEIGHTMESH_OUTER_PLACES_MAX];
   ASSERT_EQ(weightmesh_outer_places(uint64_t{1} << 40, places), 512u);
   EXPECT_LT(places[511], uint64_t{1} << 40);

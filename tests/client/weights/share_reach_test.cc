@@ -3,9 +3,8 @@
 // replica, and the outer step must not amplify the large correction.
 //
 // The replicas run in this process, without daemons. In each *round* they form a random ring, and
-// each averages with its two neighbours. Each *halving* halves the fraction of the rounds in which
-// the slow replica takes part (its *share*). A replica is *distant* if it trains alone for long
-// between rounds. The outer step's *gain* is the factor by which its momentum amplifies a move.
+// each averages with its two neighbours. The slow replica takes part in 1 of 2^halvings rounds, and
+// that fraction is its *share*. A replica is *distant* if it trains alone for long between rounds.
 #include <gtest/gtest.h>
 
 #include <cmath>
@@ -41,7 +40,8 @@ std::vector<size_t> NeighboursIn(const std::vector<size_t>& cycle, size_t own) {
 }
 
 // The root of the mean square distance between the slow replica and another one. In each round all
-// take a random step, and the slow one's data pull it away by `pull_size`.
+// take a random step, and the slow one's data pull it away by `pull_size`. `knows_shares` says
+// whether the encoders are told which replica is slow.
 double DistanceOfSlow(WireFormat wire, float pull_size, bool knows_shares) {
   const FragmentedModel model = MakeFragmentedModel({.tensors = {kParameters}}, wire);
   std::mt19937 random(5);
@@ -84,7 +84,10 @@ TEST(ShareReach, KeepsTheSlowReplicaAboutAsNearAsFp32Does) {
   }
 }
 
-// How far one pull of 0.5 moves a replica in the end, with an outer step of the gain 3.7.
+// Returns how far a replica moves in the end after one average with a peer (`source`) that is 1
+// away. The average itself moves it by 0.5. The outer step's momentum multiplies that by the *gain*
+// rate / (rate - lead) = 0.55 / 0.15. kHalvings makes the source distant, or else the peer that
+// reads from the replica in that round.
 float MoveAfterOnePull(uint8_t source_halvings, uint8_t reader_halvings) {
   const FragmentedModel model = MakeFragmentedModel(
       {.tensors = {kParameters}, .statistics = {}, .fragments = 1, .segments = 2},
@@ -109,6 +112,7 @@ TEST(ShareStep, AnExchangeWithADistantReplicaIsAveragedWithoutGain) {
   EXPECT_NEAR(MoveAfterOnePull(/*source_halvings=*/0, kHalvings), 0.5, 1e-4);
 }
 
+// The result is the least h of 2 or more with steps · 2^h > 128. Unknown steps (0) count as 30.
 TEST(ShareStep, AReplicaThatIsAloneForOver128StepsIsDistant) {
   for (const auto& [steps, halvings] :
        {std::pair{2, 7}, {4, 6}, {5, 5}, {16, 4}, {30, 3}, {0, 3}, {40, 2}, {1000, 2}}) {
@@ -122,6 +126,8 @@ TEST(ShareStep, AReplicaThatIsAloneForOver128StepsIsDistant) {
 }
 
 TEST(ShareStep, ADistantReplicaIsToldOnceWhenTheOthersHaveAGain) {
+  // NoteShare takes the halvings. The first three calls must not warn: the warm-up phase has no
+  // gain, nor has momentum 0, and 30 · 2^2 steps are not distant.
   OuterRule rule;
   rule.NoteShare(4, {.has_begun = false, .local_steps = 30, .rate = {}, .momentum = {}});
   rule.NoteShare(4, {.has_begun = true, .local_steps = 30, .rate = 1, .momentum = 0});

@@ -41,6 +41,7 @@ double DistanceOfSites(WireFormat wire, size_t peers, bool knows_sites) {
       for (size_t i = 0; i < x.size(); ++i) x[i] += k < kSiteSize ? pull[i] : -pull[i];
       AddNoise(1e-3f, &random, x);
       replicas[k].Publish();
+      // Shuffles the ring, but only within each site.
       std::swap(cycle[k], cycle[k - random() % (k % kSiteSize + 1)]);
     }
     for (size_t k = 0; k < cycle.size(); ++k) {

@@ -132,6 +132,7 @@ class StreamReachTest : public testing::TestWithParam<WireFormat> {
         "apart\n",
         rounds, share, Ratio(), mesh_.DistanceOfMeans(exact_) / exact_.Distance());
   }
+  // The replicas' spread, relative to that in fp32.
   double Ratio() const { return mesh_.Distance() / exact_.Distance(); }
   // A unit of mod4 is about as large as the usual difference, so its rounding adds to the distance.
   static double RatioMax() { return GetParam() == WireFormat::kMod4 ? 1.65 : 1.05; }
@@ -168,6 +169,7 @@ TEST_P(StreamReachTest, FitsAtOnceAfterAPartition) {
   }
 }
 
+// The reach begins far too small, and has two rounds to grow.
 TEST_P(StreamReachTest, FindsReplicasThatHaveNothingInCommon) {
   for (const float step : {0.0f, kStep}) {
     Both([](WalkingMesh& mesh) { mesh.RestartApart(); });
@@ -211,7 +213,8 @@ TEST_P(StreamReachTest, FollowsSparseMoves) {
   });
   Print(60, share);
   EXPECT_LT(share, kOutOfReachMax);
-  // The rows that nobody has moved are rounded like the others, so the measure is the step.
+  // Rows that no replica has moved are rounded like the others. So the bound is relative to kStep,
+  // and not to the distance in fp32.
   EXPECT_LT(mesh_.Distance(), GetParam() == WireFormat::kMod4 ? kStep / 4 : kStep / 12);
 }
 

@@ -1,12 +1,10 @@
 // Test replicas that sync fragments of a model within one process, without a daemon. Each has
 // weights, a Streamer, and a buffer in place of its shared-memory slot.
 //
-// A *fragment* is the part of the model that one gossip round syncs, and it travels in *segments*.
-// The Streamer does the arithmetic: Publish encodes a fragment into the slot in a *wire* (number)
-// format, and Apply averages it with the peers' slots and takes the outer optimizer's step. The
-// formats mod8 and mod4 send only each weight's low bits, so they work only while the replicas
-// differ by less than a limit, the *reach*. Each *halving* halves a slow replica's part in the
-// exchanges. A *site* is a group of machines that share one slow uplink.
+// A *fragment* is the part of the model that one gossip round syncs, and it travels in slices
+// called *segments*. The Streamer does the arithmetic: Publish encodes a fragment into the slot in
+// a *wire* (number) format, and Apply averages it with the peers' slots and takes the outer
+// optimizer's step.
 #pragma once
 
 #include <gtest/gtest.h>
@@ -23,11 +21,15 @@ namespace weightmesh::client {
 
 constexpr WireFormat kStreamWires[] = {WireFormat::kFp32, WireFormat::kBf16, WireFormat::kInt8,
                                        WireFormat::kMod8, WireFormat::kMod4};
+// These send only each weight's low bits. So they can decode a peer's weight only within a limited
+// distance of the replica's own, the *reach*.
 constexpr WireFormat kModuloWires[] = {WireFormat::kMod8, WireFormat::kMod4};
+// The library's step for 30 or more local steps. With w the average and s the outer optimizer's
+// buffer, it sets x = w + lead · (w - s), and then s += rate · (w - s).
 constexpr OuterStep kUsualOuterStep = {.rate = 0.55f, .lead = 0.40f, .replaces = true};
 
 struct StreamShape {
-  std::vector<uint64_t> tensors;
+  std::vector<uint64_t> tensors;        // the size of each
   std::vector<size_t> statistics = {};  // indices of the tensors that are running statistics
   uint32_t fragments = 1;
   uint32_t segments = 1;
@@ -47,8 +49,9 @@ inline FragmentedModel MakeFragmentedModel(const StreamShape& shape, WireFormat 
   return model;
 }
 
-// Shapes that reach every path: whole and short blocks, rows in part, tied tensors, statistics,
-// ranges that small tensors share, short fragments with an empty segment, and empty fragments.
+// Shapes that cover the edge cases: whole and short checksum blocks, incomplete vector rows, tied
+// tensors, statistics, tiny tensors that share a quantization header, short fragments with an empty
+// segment, and empty fragments.
 inline std::vector<StreamShape> AwkwardShapes() {
   StreamShape crowded = {.tensors = {}, .statistics = {}, .fragments = 1, .segments = 2};
   for (uint64_t k = 0; k < 700; ++k) {
@@ -154,7 +157,9 @@ struct StreamReplica {
 
   const FragmentedModel* model;
   SealKey key;
-  int site = 0;  // 0: the run has no sites
+  int site = 0;  // its group of machines behind one uplink; 0: the run has no sites
+  // A replica on a slow link takes part in 1 of 2^halvings rounds. The second value is that of the
+  // peers that read from this replica in the next round.
   uint8_t halvings = 0;
   uint8_t next_readers_halvings = 0;
   std::vector<float> x;

@@ -1,12 +1,17 @@
-// Tests the CPU's Streamer, which publishes and averages one fragment of a model. For every wire
-// format it must follow the formulas of client/src/weights/streamer.h, give equal bits on all
-// instruction sets, and never mix damaged data.
+// Tests the CPU's Streamer, which publishes and averages one *fragment* of a model: the part that
+// one round syncs. In every wire (number) format it must follow the formulas below, give equal bits
+// on all instruction sets, and never average damaged data in.
 //
-// A *fragment* is the part of the model that one round syncs. Publish encodes it into a *slot*, in
-// *blocks* with a checksum each, and Apply averages (*mixes*) it with the peers' slots. In the
-// formulas, x is the weights, y their published copy, Q the wire's rounding, w the average, s the
-// outer optimizer's buffer, and e = w - s. A *range* is a run of weights with one quantization
-// step, its *unit*. A *statistic* is a buffer such as batch norm's running variance.
+// Publish encodes the weights x into a buffer, the `slot`, and Apply averages (*mixes*) them with
+// the peers' slots. With y the weights as published, Q the wire's rounding, s the outer optimizer's
+// buffer, and `rate`, `lead` and `replaces` from the OuterStep:
+//
+//   w = y + (sum over the peers of Q(y_peer) - Q(y)) / (peers + 1);   e = w - s;   s += rate · e
+//   x = w + lead · e if `replaces`, and otherwise x += (w + lead · e) - y
+//
+// The default OuterStep only averages. A new replica has s = x. A *statistic* is a buffer such as
+// batch norm's running variance, and gets no outer step. The formats mod8 and mod4 send only low
+// bits, so they cannot decode a peer's weight that is too far away (*out of reach*).
 #include <gtest/gtest.h>
 
 #include <algorithm>
@@ -34,6 +39,7 @@ TEST(StreamerTest, AveragesThreeReplicas) {
     for (uint32_t fragment = 0; fragment < 2; ++fragment) {
       for (StreamReplica* replica : {&a, &b, &c}) EXPECT_TRUE(replica->Publish(fragment).is_finite);
       const ReachCount reach = a.Apply({&b, &c});
+      // Half of the model has come from each of two peers.
       EXPECT_EQ(reach.parameters, model.parameters);
       EXPECT_EQ(reach.out_of_reach, 0u);
     }
@@ -48,7 +54,7 @@ TEST(StreamerTest, AveragesThreeReplicas) {
 }
 
 // An independent reference for Q(y) of the last published fragment, computed in doubles. Only the
-// units and ranges come from the slot.
+// quantization steps come from the slot, which has a header for each *range* of weights.
 std::vector<float> PlainRounding(const StreamReplica& replica, const FragmentPlan& plan) {
   std::vector<float> rounded;
   for (const Block& block : plan.blocks) {
@@ -79,7 +85,7 @@ std::vector<float> PlainRounding(const StreamReplica& replica, const FragmentPla
   return rounded;
 }
 
-// One round of `fragment` for `a`, compared with the formulas of streamer.h.
+// Plays one round of `fragment` for `a`, and compares the result with the formulas above.
 void ExpectPlainRound(uint32_t fragment, const OuterStep& outer, std::mt19937* random,
                       StreamReplica* a, StreamReplica* b, StreamReplica* c) {
   const FragmentedModel& model = *a->model;
@@ -197,7 +203,8 @@ TEST(StreamerTest, AllTargetsAndAnyNumberOfThreadsGiveEqualBits) {
   }
 }
 
-// A single weight always goes through the scalar StepWeight, and a long array mostly does not.
+// `step` applies the formulas to an array. A single weight always takes the scalar path, and a long
+// array mostly takes the vectorized one.
 TEST(StreamerTest, ALongStepGivesTheBitsOfSingleWeights) {
   constexpr float kInfinity = std::numeric_limits<float>::infinity();
   const float rare[] = {0.0f, -0.0f, 1e-42f, 3e38f, -kLargestFp32, kInfinity, std::nanf("")};
@@ -209,6 +216,8 @@ TEST(StreamerTest, ALongStepGivesTheBitsOfSingleWeights) {
                              {.high = 0.1f},
                              {.floor = -0.1f},
                              {.ceiling = 0.1f}};
+  // The fields are alpha (a peer's weight in the average), per_pull and the largest magnitude of a
+  // result. `step` computes w = y - per_pull · pull, where `pull` is the sum of Q(y) - Q(y_peer).
   const StepFactors factors = {0.75f, 1.5f, kLargestFp32};
   constexpr size_t kCount = 100'003;
   std::mt19937 random(8);
@@ -277,6 +286,10 @@ TEST(StreamerTest, ConservesTheMeanOfReplicasWithDifferentUnits) {
   }
 }
 
+// A fragment travels in *segments*. Each consists of *blocks* with one checksum each, and has a
+// *seal*, a word that identifies it. Here each of three segments has a whole block and one of 100
+// weights. The test damages the first block of segment 0 and the seal of segment 1, and puts an
+// infinity into segment 2. So only the 100 weights in the short block of segment 0 are averaged.
 TEST(StreamerTest, MixesOnlyIntactBlocks) {
   for (const WireFormat wire : kStreamWires) {
     SCOPED_TRACE(static_cast<int>(wire));
@@ -318,6 +331,7 @@ TEST(StreamerTest, KeepsNanOutOfTheOuterBuffer) {
     b.Publish();
     a.Apply({&b}, kUsualOuterStep);
     EXPECT_TRUE(std::isnan(a.x[5]));
+    // Restore sets x = s.
     ASSERT_TRUE(a.streamer->Restore({a.tensors.data()}).ok());
     EXPECT_TRUE(HaveEqualBits(a.x, ones));
   }
@@ -338,6 +352,7 @@ TEST(StreamerTest, StatisticsStayBetween) {
     StreamReplica a(&model, 1, start), b(&model, 2, start), c(&model, 3, start);
     for (StreamReplica* replica : {&a, &b, &c}) {
       std::ranges::copy(variances(), replica->x.begin());
+      // `squared`, the sum of (y - s)², leaves statistics out.
       EXPECT_EQ(replica->Publish().squared, 0);
     }
     const std::vector<float> y = a.x;
@@ -394,7 +409,14 @@ TEST(StreamerTest, EachTensorHasItsOwnStepAndLimits) {
   a.Publish();
   b.Publish();
   std::ranges::fill(a.x, 2.25f);
-  // w is 3, and e is 2.
+  // s is 1, y is 2, w is 3 and e is 2, so a lead of 0.5 aims at 4. Since the publish, x has moved
+  // by 0.25. The six tensors get:
+  // 0. The plain average, plus that move: 3.25.
+  // 1. The target, which replaces x: 4.
+  // 2. The target plus the move, because a weight that has moved beyond `far` is not replaced.
+  // 3. The limit `high`.
+  // 4. w, because `high` limits only the momentum and not the average.
+  // 5. The limit `ceiling`, which holds for the average, too.
   const OuterStep steps[] = {
       {},
       {.rate = 0.5f, .lead = 0.5f, .replaces = true},
@@ -411,6 +433,9 @@ TEST(StreamerTest, MeasuresAndSamplesEachTensorOfTheFragment) {
       {.tensors = {5, 0, 40, 9001}, .statistics = {2}, .fragments = 2}, WireFormat::kMod4);
   StreamReplica a(&model, 1, std::vector<float>(model.parameters, -2));
   std::iota(a.x.begin(), a.x.end(), -2.0f);
+  // Weight i is i - 2, and s is -2 everywhere. Tensor 3 begins at i = 45, and fragment 0 ends
+  // inside it, at i = BeginOf(1) - 1. `low` and `high` are the extremes of a tensor within the
+  // fragment, and `move` is its largest |y - s|.
   const Move move = a.Publish(0);
   const auto last = static_cast<float>(model.BeginOf(1) - 3);
   EXPECT_EQ(move.tensors[0].low, -2);
@@ -418,6 +443,8 @@ TEST(StreamerTest, MeasuresAndSamplesEachTensorOfTheFragment) {
   EXPECT_EQ(move.tensors[3].low, 43);
   EXPECT_EQ(move.tensors[3].high, last);
   EXPECT_EQ(move.tensors[3].move, last + 2);
+  // Tensor 0 is sampled whole, and the empty tensor and the statistic not at all. The fragment's
+  // 4,478 weights of tensor 3 are cut into 512 intervals of 8 or 9, with one sample from each.
   std::vector<float> samples(CountSamples(PartsOf(model, 0)));
   ASSERT_EQ(samples.size(), 5 + kPartSamplesMax);
   ASSERT_TRUE(a.streamer->Sample({a.tensors.data()}, samples.data()).ok());

@@ -50,6 +50,7 @@ class FirstContactTest : public testing::Test {
   CoreHarness harness_;
 };
 
+// A new node's silence causes no warning for kFirstSilenceExcused, which is 10 s.
 TEST_F(FirstContactTest, ANewNodeIsAvoidedAtOnceAndReportedOnlyIfItStaysSilent) {
   EXPECT_THAT(FailSyncs(4), IsEmpty());
   EXPECT_FALSE(harness_.core().Topology(harness_.now, "").nodes.at(1).reachable);
@@ -84,6 +85,8 @@ TEST_F(FirstContactTest, ALinkIsAWarningOnlyIfItFailsTwiceInARow) {
   EXPECT_EQ(fail(), LogLevel::kWarning);
 }
 
+// A daemon with at least 12 peers whose own timers are late is overloaded itself, and so does not
+// blame a silent peer at once. EndExcuse returns true when such a grace period has run out.
 TEST(Silence, IsExcusedForTwoMinutesOnlyInABusyCrowd) {
   using testing_support::From;
   for (const auto& [peers, late_ms] : {std::pair(12, 20), std::pair(11, 20), std::pair(12, 0)}) {

@@ -88,7 +88,8 @@ TEST(PathChoice, APausedDaemonIsNoFaultOfThePath) {
   EXPECT_EQ(world.choice.best(), DataPath::kRdma);
 }
 
-// Each answer over the path restarts the trial's timeout.
+// A trial's request may be queued behind weights. So each answer over the path restarts the trial's
+// timeout.
 TEST(PathChoice, ATrialMayWaitBehindSegments) {
   PathChoice choice(kAllPaths);
   absl::Time now = absl::UnixEpoch();
@@ -129,6 +130,8 @@ TEST(PathChoice, WhateverHappenedTheBestPathThatCarriesIsTakenInTheEnd) {
 }
 
 TEST(LinkPlan, BothDaemonsMustOfferAPathAndFit) {
+  // An offer has a `problem` if its daemon cannot use that path. `unfit` returns why the peer's
+  // `traits` rule a path out, or "" if they do not.
   ByPath<PathOffer> own;
   ByPath<PathOffer> theirs;
   theirs[DataPath::kRdma].problem = "no device";
@@ -151,6 +154,7 @@ TEST(RelayPace, AllFlowsTogetherKeepTheRateAndAProbeDoesNotWaitForThem) {
   while (now < start + absl::Seconds(100)) {
     absl::Time& first = *std::ranges::min_element(next);
     now = std::max(now, first);
+    // Passed takes the bytes and the number of flows, and returns when this flow may send again.
     first = pace.Passed(now, kFrame, next.size() + 1);
     passed += kFrame;
   }

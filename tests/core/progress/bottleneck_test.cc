@@ -3,10 +3,15 @@
 // is tested, too.
 //
 // A Pace holds one replica's timings. The result has a *finding*, the text that the user sees, and
-// a *cure*, what to change. *Local steps* are the optimizer steps between two syncs of a weight.
-// With local_steps="auto", replicas train on their own, and merge their updates into a shared
-// *global model* in the background. The replica that combines the updates for a part of that model
-// is its *owner*.
+// a *cure*, what to change. With local_steps="auto", replicas merge their updates into a shared
+// *global model* in the background. These fields of a Pace matter most:
+// - Each `_share` is a fraction of the time: waiting for weights, in the script's collectives,
+//   encoding updates, or as an *owner*, which combines the updates for a part of the global model.
+//   A loss of time counts from a share of 0.1 and 2 ms a step on, and an owner is busy from 0.7 on.
+// - `local_steps` are the steps between two syncs of a weight, or 0 for gossip without a global
+//   model. More than 4 count as rare syncs. `encoding_steps` and `cap_steps` are the least values
+//   that the encoding time and the user's bandwidth limit allow.
+// - `slow_node` names the peer that receives much more slowly than the others: 1 to 3 for a to c.
 #include "daemon/core/progress/bottleneck.h"
 
 #include <gmock/gmock.h>
@@ -59,6 +64,7 @@ TEST_F(BottleneckTest, AHealthyRunHasNoneAndAnUnmeasuredOneIsUnknown) {
 TEST_F(BottleneckTest, OldFiguresOfTheOthersDoNotBlameATrainerThatPausesWithThem) {
   c() = {.run_step = 60};
   c().idle_seconds = 20;
+  // At its reported speed, a would have gained 80 steps during c's pause.
   replicas_[0].pace.run_step = 62;
   ExpectBottleneck(Bottleneck::kUnknown, "");
   replicas_[0].pace.run_step = 140;
@@ -70,6 +76,7 @@ TEST_F(BottleneckTest, ATrainerForWhichOthersWaitGoesBeforeRareSyncs) {
   SetAll(&Pace::wait_share, 0.6);
   ExpectBottleneck(Bottleneck::kLink, "");
   c().wait_share = 0;
+  // Every step takes 250 ms, of which the others work for 40 %.
   constexpr char kText[] =
       "limited by a slow trainer on c: its step takes 250 ms instead of 100, and the others wait "
       "60 % of the time";
@@ -85,6 +92,7 @@ TEST_F(BottleneckTest, ASlightlySlowTrainerIsNoSlowLink) {
   ExpectBottleneck(Bottleneck::kOwner, "c");
 }
 
+// No trainer waits here, so c is blamed only if its slowness explains the sync interval.
 TEST_F(BottleneckTest, ATrainerThatSkipsStepsComesAfterThem) {
   c().steps_per_second = 1;
   ExpectBottleneck(Bottleneck::kSlowTrainer, "c");
@@ -124,6 +132,7 @@ TEST_F(BottleneckTest, RareSyncsHaveTheCauseThatExplainsThem) {
   ExpectBottleneck(Bottleneck::kBandwidthCap, "");
 }
 
+// The median interval counts, unless most reports are from less than half of the newest step.
 TEST_F(BottleneckTest, FiguresOfTheFirstStepsDoNotHideRareSyncs) {
   replicas_[0].pace.run_step = replicas_[1].pace.run_step = 3;
   c().local_steps = 40;
@@ -133,6 +142,7 @@ TEST_F(BottleneckTest, FiguresOfTheFirstStepsDoNotHideRareSyncs) {
   ExpectBottleneck(Bottleneck::kNone, "");
 }
 
+// A *starved* daemon waits so long for a processor that its messages are delayed.
 TEST_F(BottleneckTest, AStarvedDaemonIsNoSlowLink) {
   c().is_starved = true;
   ExpectBottleneck(Bottleneck::kNone, "");
@@ -144,7 +154,7 @@ TEST_F(BottleneckTest, AStarvedDaemonIsNoSlowLink) {
 }
 
 TEST_F(BottleneckTest, NamesALinkThatIsSlowInEitherDirection) {
-  replicas_[0].is_left_out = true;
+  replicas_[0].is_left_out = true;  // of most exchanges, because of its slow link
   ExpectBottleneck(Bottleneck::kLink, "a");
   SetAll(&Pace::local_steps, 20);
   c().best_link_rate = 1e4;
@@ -202,6 +212,8 @@ class DdpBottleneckTest : public BottleneckTest {
     c().link_load = of_c;
   }
 
+  // A link is busy while sent data is unconfirmed. `busy_share` is that fraction of all time, and
+  // `awaited_share` that of the time in which the trainer waits.
   static constexpr LinkLoad kFast = {.awaited_share = 0.1, .best_rate = 1e6};
   static constexpr LinkLoad kSlow = {.busy_share = 1, .awaited_share = 0.9, .best_rate = 1e4};
   static constexpr LinkLoad kSlowToC = {.awaited_share = 0.9, .best_rate = 1e6, .slow_node = 3};
@@ -278,6 +290,8 @@ TEST_F(DdpBottleneckTest, FindsASlowLinkBesideASlowTrainer) {
   EXPECT_EQ(Blamed(), "b") << "the link is busy only in the background";
 }
 
+// The NaN and each step's second finite loss are ignored. The 1,024 steps make 256 points of four,
+// so the first point is at step 2.5.
 TEST(LossHistory, KeepsMeansOfEqualStretches) {
   LossHistory history;
   for (int step = 1; step <= 1024; ++step) {

@@ -29,6 +29,7 @@ LinkLoad LoadAfterTransfers(uint64_t first_seconds, bool is_waiting) {
   return meter.Read();
 }
 
+// `slow_node` names a link that is more than three times slower than the best, or is 0.
 TEST(LinkLoadMeter, NamesOnlyALinkThatIsMuchSlowerDuringAWait) {
   EXPECT_EQ(LoadAfterTransfers(/*first_seconds=*/1, /*is_waiting=*/true).slow_node, 2U);
   EXPECT_EQ(LoadAfterTransfers(/*first_seconds=*/60, /*is_waiting=*/true).slow_node, 2U);
@@ -47,6 +48,9 @@ TEST(LinkLoadMeter, ALongEarlierWaitDoesNotHideTheLinkThatIsSlowNow) {
   EXPECT_EQ(meter.Read().slow_node, 2U);
 }
 
+// The trainer reports 0.9 of its time in collectives. The daemon has seen only 0.1 in waits for
+// other machines, and a new library reports 0.2 in exact averages. The rest must be waits within
+// the machine.
 TEST(PaceMeter, AWaitForARankOfTheSameMachineIsNoCollective) {
   for (const uint64_t is_new_library : {0, 1}) {
     PaceMeter meter;
@@ -65,6 +69,8 @@ TEST(PaceMeter, AWaitForARankOfTheSameMachineIsNoCollective) {
   }
 }
 
+// Add takes the current findings, the main one first, and the seconds for which they have held. An
+// incident is listed from 15 s on, or at once if it is a stall for which others have waited.
 TEST(IncidentLog, KeepsWhatHasLastedThoughTheRunWasMostlyHealthy) {
   IncidentLog log;
   log.Add({{.kind = Bottleneck::kLink, .node = {1, 1}, .machine = "a", .is_awaited = true}}, 20);
@@ -90,6 +96,7 @@ TEST(IncidentLog, KeepsWhatHasLastedThoughTheRunWasMostlyHealthy) {
   EXPECT_EQ(log.List()[0].bottleneck.machine, "a");
 }
 
+// A finding's figures fade after its cause is gone, so an incident that ends keeps an earlier text.
 TEST(IncidentLog, KeepsTheFiguresFromBeforeTheyFaded) {
   IncidentLog log;
   for (int second = 0; second < 40; ++second)
@@ -98,6 +105,9 @@ TEST(IncidentLog, KeepsTheFiguresFromBeforeTheyFaded) {
   EXPECT_EQ(log.Usual().finding, "steady");
 }
 
+// Machine a is at step 100. "^$" means that nothing is listed. Without --ddp ranks, a replica may
+// leave at any time, and is not missed while its machine has another one. With ranks, it may leave
+// up to 16 steps early. A failure in the last 2 steps does not count.
 TEST(LostMachineLog, ListsAMachineOnlyIfTheRunHasGoneOnWithoutIt) {
   constexpr DdpRanks kRank = {.first = 1, .count = 1};
   const std::vector<std::pair<ReplicaFate, std::string>> rows = {

@@ -73,6 +73,7 @@ TreeTraffic FollowExactTree(const std::vector<uint64_t>& sites, const std::vecto
   return traffic;
 }
 
+// A *receiver* contributes nothing to the mean, unless all replicas are receivers.
 TEST(ExactTree, ReceiversGetTheMeanOfTheOthers) {
   const std::vector<uint64_t> sites = {1, 2, 1, 1, 2, 1, 3};
   const std::vector<uint64_t> bytes(18, 1000);

@@ -19,6 +19,8 @@ MeteredTransfer Kilobyte(uint64_t round, int began, int ended,
   return {Round{round}, absl::FromUnixSeconds(began), absl::FromUnixSeconds(ended), 1000, crossing};
 }
 
+// Round 1 moves 4,000 bytes while the link is busy for 10 s, which gives the mean. The *peak* is
+// the best rate over the transfers that ended first. Take returns the rounds before the given one.
 TEST(LinkMeter, ThePeakLeavesOutASlowPeerAndNoRateCountsIdleTime) {
   LinkMeter meter;
   for (const auto& each : {Kilobyte(1, 0, 1), Kilobyte(1, 0, 1), Kilobyte(2, 2, 3),
@@ -32,6 +34,8 @@ TEST(LinkMeter, ThePeakLeavesOutASlowPeerAndNoRateCountsIdleTime) {
   EXPECT_EQ(meter.Take(Round{3}).at(0).round, Round{2});
 }
 
+// Two transfers cross an uplink that several machines share, and only the kTimed one measures it.
+// At that rate the two need 20 s, and so does the whole round.
 TEST(LinkMeter, TheUplinkLimitsThePeak) {
   LinkMeter meter;
   for (const auto& each :
@@ -90,6 +94,9 @@ class ShareRuleTest : public ::testing::Test {
   uint64_t next_ = 1;
 };
 
+// The share is 1 / 2^halvings. It falls if the link is more than 2.5 times slower than the others',
+// and a tenth of their rate needs 1/16. Every 16th round probes twice the share, and two good
+// probes double it. So the way back takes 4 · 32 rounds.
 TEST_F(ShareRuleTest, FallsAtOnceAndRisesByHalves) {
   EXPECT_EQ(Play(/*rounds=*/100, /*part=*/0.5), 0);
   EXPECT_EQ(Play(/*rounds=*/4, /*part=*/0.1), 1);

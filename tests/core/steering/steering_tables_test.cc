@@ -1,9 +1,11 @@
 // Unit tests for the tables behind operators' commands (daemon/core/steering): how orders expire,
 // how evictions merge in any order, and how a name is resolved to a machine.
 //
-// An *order* is a command such as "stop", which daemons pass on to each other. An *eviction* bars a
-// machine from the mesh until it is *admitted* again. A *launch* is one start of `weightmesh run`
-// on a machine.
+// An *order* is a command such as "stop", which daemons pass on to each other for 10 minutes
+// (kOrderSpreads), and remember for an hour. An *eviction* bars a machine from the mesh until it is
+// *admitted* again. Each of these changes raises the `version` of the machine's row, so an odd
+// version means evicted. A *launch* is one start of `weightmesh run` on a machine, and has a node
+// id of its own.
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 
@@ -52,6 +54,7 @@ TEST(Orders, OnlyTheNumberOfAShardIsCutOff) {
   for (const char* name : {"gpt", "gpt#", "#1", "gpt#a1"}) EXPECT_EQ(WithoutShard(name), name);
 }
 
+// Find(node, machine) returns the row that evicts this node or its machine, or null.
 TEST(Evictions, AnyOrderOfChangesGivesTheSameTable) {
   std::vector<uint64_t> versions = {1, 2, 3, 4};
   do {

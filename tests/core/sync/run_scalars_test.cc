@@ -35,7 +35,8 @@ class RunScalarsTest : public testing::Test {
     message.runs[0].replicas[0].scalars = std::move(scalars);
     harness_.Step(SyncReceived{message});
   }
-  // Reports `scalars` for this node's trainer, and returns the means that it gets back.
+  // Reports `scalars` for this node's trainer, and returns what it gets back: for each name, the
+  // mean and the number of replicas in it.
   std::vector<RunScalar> Report(const std::vector<ReportedScalar>& scalars) {
     ScalarsRead event;
     event.trainers[CoreHarness::kAttach] = scalars;

@@ -28,7 +28,7 @@ class Chaos {
  public:
   static constexpr int kReplicas = 8;
 
-  // Each mode has a seed of its own. By default each seed gives every kind of strike.
+  // Each mode has a seed of its own. The default seeds each give every kind of fault.
   explicit Chaos(attach::Mode mode)
       : seed_(FromEnvironment("WEIGHTMESH_CHAOS_SEED", 8) + static_cast<uint64_t>(mode)),
         run_(&mesh_, Run(mode)) {
@@ -36,9 +36,10 @@ class Chaos {
     EXPECT_TRUE(run_.AwaitRounds(5));
   }
 
-  // Strikes, and brings all back. With `settles` a replica that comes back trains again before the
-  // next strike. Then the seed alone decides what happens, and no daemon dies on a new connection,
-  // where UCX before 1.14 may abort its peer.
+  // Injects a fault (a *strike*) or brings a replica back each second, and at the end brings all
+  // back. With `settles`, a replica that comes back trains again before the next strike. Then the
+  // seed alone decides what happens, and no daemon dies on a new connection, where UCX before 1.14
+  // may abort its peer.
   void StrikeAndHeal(bool settles) {
     const uint64_t seconds = FromEnvironment("WEIGHTMESH_CHAOS_SECONDS", 10);
     for (uint64_t second = 0; second < seconds && !::testing::Test::HasFailure(); ++second) {
@@ -77,8 +78,8 @@ class Chaos {
     return options;
   }
 
-  // A strike against replica k or its daemon. Replica 0 and its daemon are only paused, because
-  // that daemon is the seed of the others.
+  // A fault of a trainer or its daemon. Replica 0 and its daemon are only paused, because the other
+  // daemons find the mesh through that one.
   enum class FaultKind { kKillTrainer, kKillDaemon, kDrain, kPauseTrainer, kPauseDaemon };
   static const char* NameOf(FaultKind fault) {
     switch (fault) {
