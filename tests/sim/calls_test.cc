@@ -5,8 +5,12 @@
 // WEIGHTMESH_CALLS_SEEDS sets the number of scripts, and WEIGHTMESH_TEST_SEED the first seed.
 //
 // A *consensus* is an exact average (the *mean*) of all replicas, as before a checkpoint. A *stop*
-// is the step at which a script's loop ends and it calls one. The simulator runs the daemons' real
-// decision logic on one thread, in virtual time.
+// is the step at which an epoch's loop ends and the script calls a consensus. The simulator runs
+// the daemons' real decision logic on one thread, in virtual time.
+//
+// A model is two numbers, which are averaged like weights. Each step adds 1 to `training`, so that
+// shows how much training the model holds. Each step adds noise to `origin`, so equal origins mean
+// equal weights.
 #include <gtest/gtest.h>
 
 #include <algorithm>
@@ -86,6 +90,8 @@ class CallingJob {
     return true;
   }
 
+  // For each call: its step, "=" if it agreed or "!" if not, and then the model's step, its
+  // training and the longest wait.
   std::string Describe() const {
     std::string text = absl::StrCat("seed ", seed_);
     for (const Machine& machine : machines_) {
@@ -162,7 +168,8 @@ void ExpectMajorityLosesNothing(uint64_t seed) {
   for (uint64_t k = 0; k < majority; ++k) job.Add(script);
   std::string habits = absl::StrCat("local steps ", script.local_steps, ", validation ",
                                     absl::FormatDuration(script.validation), ", habits");
-  // Beside a machine that pauses alone, those that wait for it skip steps, with or without calls.
+  // If one machine pauses alone, the replicas that wait for it skip steps, with or without calls.
+  // The number of steps taken is then not checked.
   bool pauses_alone = false;
   for (uint64_t k = 0; k < minority; ++k) {
     const auto deviation = static_cast<Deviation>(rng.Below(kDeviations));
@@ -191,13 +198,14 @@ TEST(Calls, TheMajorityLosesNothingWhateverTheRestCalls) {
   for (uint64_t seed = first; seed < first + count; ++seed) ExpectMajorityLosesNothing(seed);
 }
 
-// The joiner hears that the calls of the majority end one by one.
+// This test and the next replay seeds that reach rare cases. In this one, the joiner hears that the
+// calls of the majority end one by one.
 TEST(Calls, AJoinerDoesNotTakeACallerThatIsAheadForTheRun) { ExpectMajorityLosesNothing(30612); }
 
 TEST(Calls, TwoThatPauseTogetherCostOneDeadline) { ExpectMajorityLosesNothing(30428); }
 
-// The average moves an early caller 30 steps on. Its slow checkpoint write must not be taken for
-// the duration of those steps.
+// The third replica calls at step 90, and the average moves it on to the others' step 120. It then
+// writes a checkpoint for 18 s, which must not be taken for the duration of the 30 skipped steps.
 TEST(Calls, APauseAfterSkippedStepsDoesNotDragTheRunBack) {
   CallScript script = UsualScript(/*epoch=*/120, absl::Milliseconds(100));
   CallingJob job(/*seed=*/1);
@@ -216,6 +224,7 @@ TEST(Calls, AllMaySaveByTheirOwnClocks) {
     CallingJob job(seed);
     for (uint64_t k = 0; k < 2 + seed % 4; ++k) {
       CallScript script = UsualScript(/*epoch=*/240, absl::Milliseconds(100));
+      // Each script calls 6 to 7 s after its last call. The fourth machine joins late.
       script.period = absl::Seconds(6 + rng.Unit());
       job.Add(script, k == 3 ? 1 + rng.Below(100) : 0);
     }
@@ -230,6 +239,9 @@ TEST(Calls, AllMaySaveByTheirOwnClocks) {
   }
 }
 
+// The third replica leaves out the call at step 80, and its next stop is 24 s or 80 s away. The
+// others wait for that stop if it comes within their timeout of 60 s. Otherwise they average
+// without the third replica after kPassedWait.
 TEST(Calls, TheRunWaitsTenSecondsForOneThatHasPassedUnlessItsStopIsNear) {
   for (const bool is_near : {false, true}) {
     CallScript script = UsualScript(/*epoch=*/80, absl::Milliseconds(is_near ? 300 : 1000));
@@ -269,7 +281,8 @@ TEST(Calls, LoopsOfDifferentLengthsEndWithOneModel) {
   }
 }
 
-// Epochs of 60 steps, in loops that name no stop.
+// Epochs of 60 steps. The script counts the iterations itself and tells the library no stop, so a
+// joiner trains a whole epoch wherever it enters.
 CallScript CountingScript(uint64_t local_steps, absl::Duration step_time) {
   CallScript script = UsualScript(/*epoch=*/60, step_time);
   script.local_steps = local_steps;
@@ -297,6 +310,9 @@ TEST(Calls, AJoinerThatReplaysItsEpochCatchesUpWithTheCalls) {
   }
 }
 
+// For one of five causes, the last machine may still train when the others make their final call.
+// Unless it gets their model, its own last call must fail, and its checkpoint must rank below
+// theirs. Checkpoints are ranked by shared_step().
 TEST(Calls, ALoopThatOutlastsItsRunNeitherAgreesNorOutranksTheLastModel) {
   enum Cause : uint8_t { kLastEpoch, kFromTheStart, kUnevenEpoch, kExtraCall, kPause, kCauses };
   for (uint64_t seed = 0; seed < uint64_t{8} * kCauses; ++seed) {
@@ -320,7 +336,8 @@ TEST(Calls, ALoopThatOutlastsItsRunNeitherAgreesNorOutranksTheLastModel) {
     EXPECT_GE(last.model.training, 0.9 * script.steps);
     const CallingTrainer& late = job.trainer(job.size() - 1);
     if (job.size() == 2 && !last.has_agreed) {
-      // Each is half of the run. The later one may succeed only if it lacks no training.
+      // Neither of two machines is a majority. The late one may succeed only if it lacks no
+      // training.
       EXPECT_TRUE(!late.calls().back().has_agreed || late.model().training >= last.model.training);
       continue;
     }

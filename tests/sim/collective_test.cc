@@ -3,9 +3,8 @@
 // that survive lost messages and deaths must get identical results.
 //
 // An *agent* is the process that replaces torchrun on a machine. A *seat* is a node rank, and a
-// *world* is one start of the script on all machines. If a machine is absent from a gather, one
-// *arbiter* decides the result for all. A large value is sent in *pieces*. A loop is *movable* if a
-// machine can join it while it runs, and *restartable* if it can resume from a checkpoint.
+// *world* is one start of the script on all machines. An agent's `results[{n}]` holds the values of
+// its nth gather (from 0), by node rank.
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 
@@ -42,7 +41,8 @@ sim::SimOptions MeshOf(uint64_t nodes, uint64_t seed) {
   return options;
 }
 
-// A job in which agent k asks for node rank k. There is one spare node.
+// A job in which agent k asks for node rank k. There is one spare node. By default four machines
+// gather once, take 40 steps of 100 ms with a gather after each, and end with an average.
 struct Job {
   explicit Job(const Script& given, uint64_t seed = 1, uint32_t agents_of_node = 1)
       : script(given), sim(MeshOf(given.machines + 1, seed)) {
@@ -80,6 +80,7 @@ struct Job {
       }
     }
   }
+  // Expects that all have finished with the same averages, and that no gather lacks a machine.
   void ExpectExact() const {
     for (const ScriptedAgent& agent : agents) {
       EXPECT_TRUE(agent.has_finished) << agent.last.text;
@@ -131,6 +132,7 @@ TEST(SimCollective, AGatherTakesHalfARoundTrip) {
   job.Finish();
   job.ExpectExact();
   for (const ScriptedAgent& agent : job.agents) {
+    // There are 1 + 40 gathers and the average. A message takes 50 ms, so two gathers take 100 ms.
     EXPECT_EQ(agent.results.size(), 42);
     EXPECT_EQ(agent.waits[20] + agent.waits[21], absl::Milliseconds(100));
     EXPECT_THAT(agent.notices, IsEmpty());
@@ -149,7 +151,8 @@ TEST(SimCollective, AllAreExactAndMeetInOneOrderThroughLossAndDisorder) {
       agent.script.step_time = absl::Milliseconds(1 + random.Below(200));
       agent.script.averages_every = std::array{0, 0, 7, 9, 13}[random.Below(5)];
     }
-    job.sim.Lose(0, 0.01);
+    job.sim.Lose(0, 0.01);  // 1 % of the daemons' messages
+    // Messages are delayed by up to 150 ms, and a tenth of them arrive twice.
     job.sim.Disorder(absl::Milliseconds(150), 0.1);
     job.Finish();
     job.ExpectExact();
@@ -164,7 +167,8 @@ TEST(SimCollective, SurvivorsAgreeOnWhoWasAbsent) {
             seed);
     job.sim.Disorder(absl::Milliseconds(100), 0.1);
     job.RunTo(3);
-    // Each victim reaches only some machines in its last moments. The low ranks are the arbiters.
+    // Each victim reaches only some machines in its last moments. An *arbiter* then decides the
+    // gather's result for all. The low ranks are the arbiters, so ranks 0 and 1 die, too.
     for (const uint64_t victim : {3 + random.Below(3), uint64_t{0}, uint64_t{1}}) {
       job.sim.control().Block([victim, deaf = random.Next()](uint32_t from, uint32_t to) {
         return from == victim && (deaf >> to & 1) != 0;
@@ -185,6 +189,7 @@ TEST(SimCollective, SurvivorsAgreeOnWhoWasAbsent) {
   }
 }
 
+// Machine 3 sends its value of gather 4 only to machine 2, and then dies.
 TEST(SimCollective, AValueThatOnlyOneMachineHasGotCountsForAll) {
   Job job({.step_time = absl::Seconds(1)});
   job.RunTo(3);
@@ -228,13 +233,15 @@ TEST(SimCollective, BothSidesOfAPartitionTrainOnAndAreExactAfterwards) {
   }
 }
 
-// A machine that has missed the first piece of another's value cannot know that more follow.
+// A large value is sent in *pieces*, one gather each. Every collective here reserves 8 gather
+// numbers and uses 3, but machine 2 uses only the first. That happens to a machine that has missed
+// the first piece of another's value, because it cannot know that more follow.
 TEST(SimCollective, NobodyWaitsForAPieceThatAMachineHasPassedOver) {
   Job job({.machines = 3, .averages_every = 7, .block = 8, .pieces = 3});
   job.agents[2].script.pieces = 1;
   job.Finish();
   job.ExpectAgreement();
-  EXPECT_EQ(job.agents[0].averages.size(), 6);
+  EXPECT_EQ(job.agents[0].averages.size(), 6);  // at steps 7, 14, 21, 28, 35 and 40
   for (const auto& [key, values] : job.agents[0].results)
     EXPECT_EQ(values.size(), key.count % 8 == 0 ? 3 : 2) << key.count;
 }
@@ -275,6 +282,7 @@ TEST(SimCollective, EqualMachinesNeverWaitAtABarrier) {
   EXPECT_EQ(job.sim.elapsed() - begun, 200 * absl::Milliseconds(20));
 }
 
+// Machine 0 asks for an average at step 30, and then evaluates for three minutes.
 TEST(SimCollective, TheOthersWaitWhileOneEvaluates) {
   Job job({.gathers_every = 0});
   job.agents[0].script.averages_every = 30;
@@ -297,6 +305,8 @@ TEST(SimCollective, AScriptThatHangsIsLeftBehindAfterItsTimeout) {
   EXPECT_TRUE(job.agents[0].has_finished);
 }
 
+// A loop is *movable* (`is_joinable`) if a machine can join it while it runs. Agents 4 and 5
+// replace agents 0 and 2, so the last gather has four values again.
 TEST(SimCollective, LateMachinesTakeTheFreeSeatsOfAMovableLoop) {
   for (const uint64_t seed : Seeds(30)) {
     SCOPED_TRACE(seed);
@@ -364,6 +374,8 @@ TEST(SimCollective, MachinesThatFailTogetherBeginAnew) {
   for (size_t k = 4; k < 8; ++k) EXPECT_EQ(job.agents[k].results.size(), 42);
 }
 
+// A *restartable* loop cannot be joined, but all machines can resume it from a checkpoint. An
+// answer's `may_restart` says that enough machines are present for a new world.
 constexpr Script kRestartable = {
     .ranks = 2, .steps = 10'000, .step_time = absl::Seconds(2), .restarts = true, .saved_step = 2};
 

@@ -1,9 +1,9 @@
 // Tests in the simulator how the replicas that start a run (its *founders*) copy one founder's
 // initial weights. All must end with the same weights, also if founders die or data is damaged.
 //
-// The founder whose weights are chosen is the *winner*. The others *pull* them in slices
-// (*segments*), and pass them on to each other. The simulator runs the daemons' real decision logic
-// on one thread, in virtual time.
+// The founder whose weights are chosen is the *winner*. Here that is the living trainer with the
+// lowest index. The others *pull* the weights in slices (*segments*), and pass them on to each
+// other. The simulator runs the daemons' real decision logic on one thread, in virtual time.
 #include <gtest/gtest.h>
 
 #include "tests/sim/linked_mesh.h"
@@ -11,7 +11,8 @@
 namespace weightmesh::sim {
 namespace {
 
-// A model of 10 MB takes 8 s over a link of 10 Mbit/s. Trainers do not change their weights.
+// A model of 10 MB takes 8 s over a link of 10 Mbit/s, so a fault after 4 s hits the middle of the
+// copy. Each trainer begins with random weights, which its steps do not change.
 SimOptions CopyOptions(uint32_t replicas) {
   SimOptions options = OptionsOf({.replicas = replicas, .model_bytes = 10e6, .mbit = 10});
   options.copies_first = true;
@@ -42,6 +43,8 @@ TEST(FirstCopyTest, TakesAboutOneTransferHoweverManyFoundersThereAre) {
 TEST(FirstCopyTest, OnlyFoundersWithOtherWeightsPull) {
   for (uint32_t equal : {2, 4, 5}) {
     SimOptions options = CopyOptions(5);
+    // The first `equal` trainers begin with the same weights. The long step keeps the bytes of the
+    // first gossip round out of the count.
     options.equal_trainers = equal;
     options.step = absl::Seconds(1);
     Simulator sim(options);
@@ -77,6 +80,7 @@ TEST(FirstCopyTest, DamagedAndLostSegmentsArePulledAgain) {
     SimOptions options = CopyOptions(4);
     options.seed = seed;
     options.faults.corrupt.rate = options.faults.tear.rate = options.faults.fail.rate = 0.03;
+    // One transfer also stalls halfway.
     options.faults.stop.nth = 10 * seed;
     Simulator sim(options);
     sim.StartAll();
@@ -110,6 +114,8 @@ TEST(FirstCopyTest, AStoppedFounderDoesNotHoldTheOthersForEver) {
 }
 
 TEST(FirstCopyAfterPartition, AWinnerThatWasLongCutOffTakesTheWeightsOfTheOthers) {
+  // The daemons find each other through node 0, the winner's, or through node 1 (k / 30). The
+  // partition has one of 30 lengths between 60 and 72 s (k % 30).
   for (int k = 0; k < 60; ++k) {
     Simulator sim(CopyOptions(3));
     for (uint32_t node = 0; node < 3; ++node) sim.node(node).SetSeeds({World::AddressOf(k / 30)});

@@ -4,10 +4,14 @@
 //
 // With local_steps="auto", all replicas share a *global model*. Each sends its *update* (its
 // weights minus that model) for a slice of the model, a *segment*, to the replica that *owns* the
-// segment. The owner combines the updates into an *outer step*, and broadcasts it. The replicas run
-// the real protocol on a simulated network (world/global_world.h). In a partition a segment's
-// history can fork into *branches*. One wins, and the other side sends its difference as a *merge*
-// update. A *consensus* is an exact average of all replicas' weights, as from an all-reduce.
+// segment. The owner combines the updates into an *outer step*, and broadcasts it. That cycle is an
+// *exchange*. In a partition a segment's history can fork into *branches*. One wins, and the other
+// side sends its difference as a *merge* update.
+//
+// GlobalWorld(replicas, seed, parameters, sites) runs the real protocol in virtual time, at five
+// training steps a second. Replica ids begin at 1. The replicas take the sites in turn, and site 0
+// means none, so {site, 2 * site} gives no sites or two. `faults` is the chance that a datagram is
+// lost, repeated or delayed.
 #include <gtest/gtest.h>
 
 #include <deque>
@@ -34,6 +38,7 @@ class Audit {
       std::ranges::copy(start_, replica.x.begin());
       (void)replica.updater.Found(replica.weights(), 0);
     }
+    // Updates are not quantized, and the outer step has no momentum.
     world_.terms.bits = 32;
     world_.terms.fixed_momentum = FixedMomentum{};
     world_.learn = [this](PeerId id, std::vector<float>& x) {
@@ -43,7 +48,8 @@ class Audit {
     world_.advanced = [this](PeerId id) { NoteUpdates(id); };
   }
 
-  // Ends the run with a consensus. Returns the updates that its replicas report as dropped.
+  // Ends the run with an exact average (a *consensus*), and checks all accounts. Returns how many
+  // updates the replicas report as dropped.
   uint64_t Close() {
     EXPECT_EQ(world_.RunConsensus(), world_.replicas.size());
     std::map<PeerId, uint64_t> found;
@@ -88,9 +94,13 @@ class Audit {
     bool is_merge = false;
     uint64_t began_at = 0;
   };
+  // Identifies an update. An outer step lists its updates as tags. A tag's `count` is 0 if the
+  // update was dropped, and normally 1. For a merge it may be the sender's new total in that
+  // segment.
   using Name = std::tuple<uint32_t, uint32_t, uint32_t>;
   static Name NameOf(uint32_t segment, const Tag& tag) { return {segment, tag.sender, tag.number}; }
 
+  // Records the updates that the replica has submitted since the last call.
   void NoteUpdates(PeerId id) {
     for (uint32_t k = 0; k < world_.layout.count(); ++k) {
       const UpdateMessage* const update = world_.replicas.at(id).protocol.updates().Find(k);
@@ -121,6 +131,8 @@ class Audit {
     std::map<PeerId, uint32_t> found;
     for (const auto& [step, replicas] : steps) {
       EXPECT_LE(replicas, world_.last_id);
+      // The mean is over the included updates, but in training at least over the `replicas` that
+      // the owner has counted.
       const size_t divisor =
           std::max<size_t>(step.tags.size() - std::ranges::count(step.tags, 0, &Tag::count),
                            step.consensus != 0 ? 0 : replicas);
@@ -208,13 +220,15 @@ TEST(SimGlobalBooks, AfterAnyFaultsEachUpdateIsInTheModelOnceOrCountsAsDropped) 
     world.faults = 0;
     world.RunFor(40);
     audit.Close();
+    // The last 50 steps are 10 of those 40 s, by when all replicas have recovered.
     audit.ExpectTrueDivisorFrom(world.step - 50);
+    // A step during a fault or its recovery (`disturbed_steps`) may weigh anything from 0 to 2.
     for (uint32_t segment = 0; segment < world.layout.count(); ++segment)
       EXPECT_NEAR(audit.WeightedSteps(segment), world.step, world.disturbed_steps + 0.5);
   }
 }
 
-// The expected values of the next four tests follow from the scenario alone.
+// Replica 1's datagrams are 0.5 s late.
 TEST(SimGlobalBooks, EachStepOfNReplicasWeighsOneNthAlthoughOneIsLate) {
   for (const uint64_t site : {0, 1}) {
     GlobalWorld world(6, TestSeed(), 2048, {site, 2 * site});
@@ -229,8 +243,9 @@ TEST(SimGlobalBooks, EachStepOfNReplicasWeighsOneNthAlthoughOneIsLate) {
   }
 }
 
-// A replica that waits for a repair may look idle to the owner, who then divides by fewer than n
-// for a few exchanges. So lost datagrams add a little weight, but must never take any away.
+// A replica that waits for a lost outer step to be resent may look idle to the owner. The owner
+// then divides by fewer than n for a few exchanges. So lost datagrams add a little weight, but must
+// never take any away.
 TEST(SimGlobalBooks, DespiteLostDatagramsEachStepWeighsAtLeastOneNth) {
   for (const uint64_t site : {0, 1}) {
     GlobalWorld world(6, TestSeed(), 2048, {site, 2 * site});
@@ -247,15 +262,16 @@ TEST(SimGlobalBooks, DespiteLostDatagramsEachStepWeighsAtLeastOneNth) {
   }
 }
 
-// A side of m replicas gives each step the weight 1/m. The merge then weighs that side by m/n.
-// One exchange of up to three steps can come between the repair and the merge. Only the winning
-// branch has it, so it loses m/n of its weight.
+// A side of m replicas gives each step the weight 1/m. The merge then weighs that side by m/n. One
+// exchange of up to three steps can come between the partition's end and the merge. Only the
+// winning branch has that exchange, so it loses m/n of its weight 1/n. That gives `lost_max`.
 TEST(SimGlobalBooks, AfterAPartitionInWhichBothSidesSyncEachStepWeighsOneNth) {
   for (const PeerId minority : {1, 2, 3}) {
     SCOPED_TRACE(minority);
     GlobalWorld world(6, TestSeed(), 2048);
     Audit audit(&world);
     world.RunFor(5);
+    // Cuts off the replicas 1 to `minority` while no update is in flight. With 0 it reunites them.
     world.PartitionAtRest(minority);
     world.RunFor(20);
     world.PartitionAtRest(0);
@@ -281,6 +297,7 @@ TEST(SimGlobalBooks, ALoneOwnersStepsWeighFullyIfTheOthersWaitForIt) {
   world.RunFor(10);
   const PeerId owner = world.replicas.at(1).protocol.context().membership.owners()[0];
   GlobalWorld::Replica& lone = world.replicas.at(owner);
+  // Replicas on different sides cannot talk. Only the owner is told of the partition.
   lone.side = 1;
   world.ShowMembership(&lone);
   world.RunFor(kCutSteps * GlobalWorld::kTicksOfStep * GlobalWorld::kTick);
@@ -290,7 +307,8 @@ TEST(SimGlobalBooks, ALoneOwnersStepsWeighFullyIfTheOthersWaitForIt) {
   audit.Close();
   for (PeerId id = 1; id <= 4; ++id) {
     const double surplus = audit.WeightedSteps(0, id) - world.step / 4.0;
-    // The update that spans each end of the cut has up to three steps.
+    // The owner's steps during the cut weigh 1 instead of 1/4. The update that spans each end of
+    // the cut has up to three steps, hence the tolerance.
     EXPECT_NEAR(surplus, id == owner ? 0.75 * kCutSteps : 0, id == owner ? 3 : 0.05) << id;
   }
 }
@@ -309,6 +327,7 @@ TEST(SimGlobalBooks, LostDatagramsAndJoinsCostNoUpdate) {
   }
 }
 
+// The protocol checks the timeouts of at most kBatchMax segments in each tick of its timer.
 TEST(SimGlobalBooks, AModelOfMoreSegmentsThanATickLooksAtOutlivesLossesAHangAndAJoin) {
   GlobalWorld world(3, TestSeed(), 5 * RoundRobin::kBatchMax * 1024, {0}, 1, /*owners=*/1000);
   ASSERT_GT(world.layout.count(), 3 * RoundRobin::kBatchMax);
@@ -326,13 +345,15 @@ TEST(SimGlobalBooks, AModelOfMoreSegmentsThanATickLooksAtOutlivesLossesAHangAndA
   audit.Close();
 }
 
-// The link carries a quantized model in 15 exchanges, or in 100.
+// Replica 1's downlink carries the 8-bit model of 16 KiB in about 15 exchanges of the others, or in
+// about 100. Owners drop an update that is more than 64 exchanges old (kStepsRemembered).
 TEST(SimGlobalBooks, LateUpdatesEnterAndVeryLateOnesAreDroppedOpenly) {
   for (const uint64_t site : {0, 1}) {
     for (const bool is_very_late : {false, true}) {
       GlobalWorld world(5, TestSeed(), 1 << 14, {site, 2 * site});
       Audit audit(&world);
       GlobalWorld::Replica& slow = world.replicas.at(1);
+      // The replica then counts as slow from the start, so that nobody waits for it.
       slow.protocol.updates().CountAllAsLate();
       world.RunFor(0.15);
       slow.downlink_rate = is_very_late ? 400 : 3000;
@@ -340,6 +361,7 @@ TEST(SimGlobalBooks, LateUpdatesEnterAndVeryLateOnesAreDroppedOpenly) {
       const Counters counts = slow.protocol.context().counts;
       world.RunFor(200);
       const Counters& now = slow.protocol.context().counts;
+      // An update is *settled* once it is included (`updates`) or dropped.
       EXPECT_GT(now.settled_updates, counts.settled_updates + 15);
       EXPECT_EQ(is_very_late ? now.updates - counts.updates
                              : now.dropped_updates - counts.dropped_updates,

@@ -2,11 +2,13 @@
 // (world/global_world.h). It must start training from an 8-bit copy, become exact later, and never
 // bring its quantization error into the model.
 //
-// With local_steps="auto", all replicas share a *global model*. Each sends its *update* (its
-// weights minus that model) for a slice of the model, a *segment*, to the replica that *owns* the
-// segment. The owner combines the updates into an *outer step*, and broadcasts it. A replica is
-// *exact* once it has the global model in full precision, and may own segments only then. A
-// *consensus* is an exact average of all replicas' weights, as from an all-reduce.
+// With local_steps="auto", all replicas share a *global model*, which is cut into *segments*. The
+// replica that *owns* a segment averages all replicas' updates of it into an *outer step*. A
+// replica is *exact* once it has the global model in full precision, and may own segments only
+// then.
+//
+// GlobalWorld takes five training steps a second. Replica ids begin at 1, and a joiner gets the
+// next id. `problems` lists the warnings that each replica has given.
 #include <gtest/gtest.h>
 
 #include "tests/sim/world/global_world.h"
@@ -32,7 +34,9 @@ struct JoinWorld : GlobalWorld {
     learn = [](PeerId, std::vector<float>& x) {
       for (float& weight : x) weight += kMove;
     };
-    terms.rate_max = 3000;  // so a slow joiner can follow the steps
+    // The user's bandwidth limit, in bytes a second; 0 means none. It leaves room on a joiner's
+    // link, whose rate is 8192.
+    terms.rate_max = 3000;
     joiners_rate = sizeof(float) * kParameters / kExactSeconds;
     RunFor(5);
   }
@@ -50,9 +54,9 @@ struct JoinWorld : GlobalWorld {
       return std::ranges::count(each.second.protocol.context().membership.owners(), id) > 0;
     });
   }
-  // Ends with a consensus, and returns the largest difference between the moves of two weights of
-  // one segment. All weights should have moved equally. A quantized copy that has leaked into the
-  // model would show as about 1000 times kMove.
+  // Ends with an exact average (a *consensus*), and returns the largest difference between the
+  // moves of two weights of one segment. All weights should have moved equally. A quantized copy
+  // that has leaked into the model would show as about 1000 times kMove.
   float RoundingInModel() {
     EXPECT_EQ(RunConsensus(), replicas.size());
     std::vector<float> moves = replicas.begin()->second.x;
@@ -72,9 +76,12 @@ struct JoinWorld : GlobalWorld {
 
 TEST(SimGlobalJoin, OnASlowLinkItTrainsFirstAndOwnsOnlyWhenEachSegmentHasComeOnceMore) {
   for (const uint64_t site : {0, 1}) {
+    // The replicas are at no site, or alternately at two. A site sums its replicas' updates.
     JoinWorld world(3, 1, {site, 2 * site});
     const double begun = world.now();
     GlobalWorld::Replica& joiner = world.Join();
+    // The 8-bit copy needs a quarter of kExactSeconds. A *brief* join trains from that copy.
+    // `copies` counts the segments that were sent whole, by their bits per weight.
     EXPECT_LT(world.now() - begun, kExactSeconds / 2);
     EXPECT_TRUE(joiner.protocol.join_progress().is_brief());
     EXPECT_EQ(world.copies[32], 0);
@@ -93,6 +100,9 @@ TEST(SimGlobalJoin, OnASlowLinkItTrainsFirstAndOwnsOnlyWhenEachSegmentHasComeOnc
   }
 }
 
+// All links are as fast as the joiner's, unless that falls to a tenth. A replica that counts as
+// slow is *left out*: nobody waits for its updates. Either way the others must keep half their
+// pace.
 TEST(SimGlobalJoin, ItCountsAsSlowOnlyIfItsLinkCannotCarryTheSteps) {
   for (const bool is_slow : {false, true}) {
     JoinWorld world(3);
@@ -111,6 +121,8 @@ TEST(SimGlobalJoin, ItCountsAsSlowOnlyIfItsLinkCannotCarryTheSteps) {
   }
 }
 
+// A lone replica waits for nobody's updates, so its outer steps could fill the joiner's link. It
+// must limit them by the measured `link_rate`, so that the exact model gets through.
 TEST(SimGlobalJoin, ItCatchesUpWithALoneReplicaThatNoLinkHoldsBack) {
   JoinWorld world(1);
   world.terms.rate_max = 0;
@@ -122,6 +134,8 @@ TEST(SimGlobalJoin, ItCatchesUpWithALoneReplicaThatNoLinkHoldsBack) {
   EXPECT_EQ(world.copies[32], world.layout.count());
 }
 
+// The exact weights and Adam's two moments take 3 * kExactSeconds. A joiner waits for them if that
+// is at most 30 steps, as it is with steps of 10 s.
 TEST(SimGlobalJoin, ItWaitsForTheExactStateIfThatTakesFewSteps) {
   JoinWorld world(3);
   world.terms.step_seconds = 10;
@@ -137,6 +151,7 @@ TEST(SimGlobalJoin, AConsensusWaitsForTheExactValues) {
   GlobalWorld::Replica& joiner = world.Join();
   world.RunFor(2.5);
   ASSERT_FALSE(joiner.model.quantized().empty());
+  // HasCompany is false as long as the replica's own model is not exact.
   EXPECT_FALSE(joiner.protocol.HasCompany());
   EXPECT_LT(world.RoundingInModel(), JoinWorld::kMove);
 }
@@ -155,6 +170,7 @@ TEST(SimGlobalJoin, IfAllExactReplicasDieTheJoinersTrainOnAndSaySo) {
   world.Join();
   world.Kill(1);
   world.RunFor(120);
+  // The exact values are lost, so the 8-bit copy becomes the model, with its rounding error.
   EXPECT_TRUE(world.IsOwner(2) && world.IsOwner(3));
   EXPECT_TRUE(world.problems.contains({2, SyncProblem::kQuantized}) ||
               world.problems.contains({3, SyncProblem::kQuantized}));
@@ -170,12 +186,14 @@ TEST(SimGlobalJoin, AfterAnyFaultsNoRoundingIsInTheModelUnlessAReplicaHasSaidSo)
   for (const uint64_t seed : seeds) {
     SCOPED_TRACE("WEIGHTMESH_TEST_SEED=" + std::to_string(seed));
     JoinWorld world(2 + seed % 3, seed, {seed % 2, seed % 2 * 2});
+    // Messages also arrive while a trainer works on its weights.
     world.interleaves = true;
     world.Add(/*joins=*/true);
     for (int fault = 0; fault < 4; ++fault) {
       world.RunFor(1 + 8 * world.Uniform());
       world.Disturb();
     }
+    // Disturb may have made the network lose, repeat and delay datagrams. This ends that.
     world.faults = 0;
     world.RunFor(90);
     const float rounding = world.RoundingInModel();

@@ -3,10 +3,13 @@
 // told") must reach only a replica that has really stopped following the run.
 //
 // With local_steps="auto", all replicas share a *global model*. Each sends its *update* (its
-// weights minus that model) for a slice of the model, a *segment*, to the replica that *owns* the
-// segment. The owner combines the updates into an *outer step*, and broadcasts it. The replicas run
-// the real protocol on a simulated network (world/global_world.h). A *spike* is a harmful burst of
-// training, and a *rollback* reloads the weights from before it.
+// weights minus that model), and the updates are averaged into an *outer step*, which all apply.
+// The outer step has momentum in proportion to the noise in the updates.
+//
+// GlobalWorld runs the real protocol in virtual time, at five training steps a second. Replica ids
+// begin at 1. A replica's weights `x` begin at 1, and a step adds 1 to each unless the test sets
+// `learn`. The argument {site, 2 * site} puts the replicas at no site ({0, 0}), or alternately at
+// two sites ({1, 2}). The replicas of a site sum their updates before they send them.
 #include <gtest/gtest.h>
 
 #include <numeric>
@@ -16,9 +19,12 @@
 namespace weightmesh::client::global::script_test {
 namespace {
 
+// NoteSet tells the library that the script has overwritten weights, as load_state_dict does. Its
+// optional mask has one byte for each tensor. Without a mask, all tensors count as overwritten.
 constexpr std::array<uint8_t, 2> kSecondTensor = {0, 1};
 
-// A step adds 1 on average. The noise gives the outer step its momentum.
+// Adds `mean` and a noise of up to ±8 to each weight. With that noise, the outer momentum moves the
+// weights more than twice as far as the steps alone would.
 void AddNoisyStep(GlobalWorld* world, std::span<float> x, float mean = 1) {
   for (float& weight : x) weight += mean + static_cast<float>(16 * (world->Uniform() - 0.5));
 }
@@ -42,11 +48,15 @@ TEST(SimGlobalScript, WeightsThatAllReplicasSetStay) {
       replica.updater.NoteSet();
     }
     world.RunFor(4);
+    // The 4 s since the load are 20 steps, so the weights are -5000 + 20.
     for (const float weight : EndOf(&world)) ASSERT_NEAR(weight, -4980, 3);
   }
 }
 
-// Replica 1 may have a slow link, or skip the step of the rollback, as a slow trainer does.
+// At step 200 the script rolls the second tensor back to 1, and from then on adds only noise to it.
+// Old updates or old momentum would raise its mean again. The messages of replica 1 may be 2 s late
+// (kLate). That replica may also miss the rollback, as a slow trainer that skips steps does
+// (kSkips).
 TEST(SimGlobalScript, NothingThatARollbackDiscardsComesBack) {
   enum class Odd : uint8_t { kNone, kLate, kSkips };
   for (const uint64_t site : {0, 1}) {
@@ -67,13 +77,15 @@ TEST(SimGlobalScript, NothingThatARollbackDiscardsComesBack) {
       world.RunFor(70);
       const std::span<const float> x = EndOf(&world);
       EXPECT_NEAR(MeanOf(x.last(x.size() / 2)), 1, 4);
+      // 70 s are 350 steps, which without momentum would add 350.
       EXPECT_GT(MeanOf(x.first(x.size() / 2)), 2 * 350) << "the other tensor keeps its momentum";
     }
   }
 }
 
-// All replicas roll back at step `at`, after a spike on all of them or on one. Returns the largest
-// share of the spike that any weights hold afterwards, and the share in the final model.
+// A *spike* of bad training adds kSteps * kHeight to the weights of all replicas, or only of
+// replica 2. At step `at`, all reload their weights from before the spike. Returns the largest
+// share of the spike that any replica's weights hold afterwards, and the share in the final model.
 std::pair<double, double> LeftOfSpike(GlobalWorld* world, uint64_t at, bool hits_all) {
   constexpr uint64_t kSteps = 8;
   constexpr float kHeight = 10;
@@ -100,6 +112,8 @@ std::pair<double, double> LeftOfSpike(GlobalWorld* world, uint64_t at, bool hits
   return {most, left(EndOf(world))};
 }
 
+// The links are so slow (1500 bytes a second) or so distant (0.3 to 1.2 s) that updates with the
+// spike are still in flight at the rollback.
 TEST(SimGlobalScript, ASpikeThatIsOnItsWayDoesNotSurviveARollback) {
   enum Links : uint8_t { kNarrow, kDistant, kTwoSites };
   for (const Links links : {kNarrow, kDistant, kTwoSites}) {
@@ -121,6 +135,8 @@ TEST(SimGlobalScript, ASpikeThatIsOnItsWayDoesNotSurviveARollback) {
 }
 
 TEST(SimGlobalScript, ALoadThatLeavesTheWeightsNearlyAsTheyWereChangesNothing) {
+  // Reports a load every `every` steps, but leaves the weights as they are. Returns how far the
+  // weights have moved per step, which is 1 without momentum.
   const auto progress = [](uint64_t every, const uint8_t* tensors) {
     GlobalWorld world(/*count=*/4, /*seed=*/1, /*parameters=*/4096, /*places=*/{0}, /*tensors=*/2);
     world.learn = [&](PeerId id, std::vector<float>& x) {
@@ -129,7 +145,7 @@ TEST(SimGlobalScript, ALoadThatLeavesTheWeightsNearlyAsTheyWereChangesNothing) {
     };
     world.RunFor(40);
     EXPECT_TRUE(world.problems.empty());
-    // The model follows before any consensus.
+    // No consensus ends this run, so the outer steps must have reached the replica's own weights.
     return MeanOf(world.replicas.at(1).x) / static_cast<double>(world.step);
   };
   const double without = progress(UINT64_MAX, nullptr);
@@ -140,6 +156,8 @@ TEST(SimGlobalScript, ALoadThatLeavesTheWeightsNearlyAsTheyWereChangesNothing) {
   }
 }
 
+// Replica 1 trains a private copy, like the master weights of mixed precision, and copies it over
+// its weights in each step. That undoes every outer step. `problems` lists the warnings by replica.
 TEST(SimGlobalScript, AReplicaThatOverwritesItsWeightsIsToldAndNoOtherIs) {
   for (const bool loads : {false, true}) {
     GlobalWorld world(/*count=*/4, /*seed=*/1);
@@ -154,7 +172,9 @@ TEST(SimGlobalScript, AReplicaThatOverwritesItsWeightsIsToldAndNoOtherIs) {
   }
 }
 
-// Its every step takes back as much as the mean with an idle replica has changed.
+// Only replica 1 trains, so each outer step pulls its weights back towards those of the idle
+// replica 2. Its next training step moves them forward again by about as much. That is ordinary
+// training, and must not be mistaken for a script that undoes the outer steps.
 TEST(SimGlobalScript, AReplicaThatPullsItsOwnWayIsNotTold) {
   GlobalWorld world(/*count=*/2, /*seed=*/1);
   world.learn = [](PeerId id, std::vector<float>& x) {
@@ -168,13 +188,16 @@ TEST(SimGlobalScript, AReplicaThatHearsNothingOfTheOthersIsTold) {
   GlobalWorld world(/*count=*/4, /*seed=*/1);
   world.RunFor(5);
   world.replicas.at(1).downlink_rate = 1e-3;
-  world.replicas.at(1).side = 1;  // and no daemon tells of it
+  // Replicas on different sides cannot talk. The membership stays as it is, so replica 1 can notice
+  // the partition only by the missing outer steps.
+  world.replicas.at(1).side = 1;
   world.RunFor(60);
   EXPECT_EQ(world.problems, (decltype(world.problems){{1, SyncProblem::kNoSteps}}));
 }
 
-// The learning rate falls a thousandfold, and returns. The large updates that follow are no fault
-// if the library has seen the earlier peak, or is told the rate.
+// The learning rate jumps from 0.001 to 1. The large updates that follow must not be discarded as
+// the result of a bad batch (`anomalies`). Either the library is told the rate, or the rate has
+// decayed from 1, so that the library has seen such updates before.
 TEST(SimGlobalScript, AWarmRestartIsNoBadBatch) {
   for (const bool is_reported : {false, true}) {
     GlobalWorld world(/*count=*/2, /*seed=*/1, /*parameters=*/1024);
@@ -191,6 +214,7 @@ TEST(SimGlobalScript, AWarmRestartIsNoBadBatch) {
     world.RunFor(479.9);
     const double before = MeanOf(world.replicas.at(1).x);
     world.RunFor(4);
+    // The 4 s are 20 steps at the rate 1. They have no noise, so there is no momentum.
     EXPECT_NEAR(MeanOf(EndOf(&world)) - before, 20, 1.1) << is_reported;
     EXPECT_EQ(world.anomalies, 0) << is_reported;
   }

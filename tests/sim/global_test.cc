@@ -5,9 +5,12 @@
 //
 // With local_steps="auto", all replicas share a *global model*. Each sends its *update* (its
 // weights minus that model) for a slice of the model, a *segment*, to the replica that *owns* the
-// segment. The owner combines the updates into an *outer step*, and broadcasts it. A replica that
-// misses steps asks for a *repair*. A *site* is a group of machines that share one slow uplink. A
-// *consensus* is an exact average of all replicas' weights, as from an all-reduce.
+// segment. The owner combines the updates into an *outer step*, and broadcasts it. That cycle is an
+// *exchange*. A *consensus* is an exact average of all replicas' weights, as from an all-reduce.
+//
+// A training step takes 0.2 s, and replica ids begin at 1. Link rates are in bytes a second, and a
+// replica's `delay` adds seconds to each datagram that it sends. The replicas take the `sites` or
+// `places` in turn. A *site* is a group of machines that share one slow uplink, and 0 means none.
 #include <gtest/gtest.h>
 
 #include <numeric>
@@ -44,6 +47,8 @@ TEST(SimGlobal, ReplicasThatAgreeGetEveryStepOnceAndNeedNoRepair) {
     world.RunFor(20);
     ExpectTraining(&world, 0.995, 1.005);
     for (auto& [id, replica] : world.replicas) {
+      // A *repair* fetches a segment whose outer steps the replica has missed. local_steps() is the
+      // measured number of steps between two updates, and the library aims at 2 on a fast link.
       EXPECT_EQ(replica.protocol.context().counts.repairs, 0);
       EXPECT_LT(replica.updater.schedule().local_steps(), 3);
     }
@@ -52,7 +57,7 @@ TEST(SimGlobal, ReplicasThatAgreeGetEveryStepOnceAndNeedNoRepair) {
 
 // global_books_test.cc has the exact accounts. This test adds quantization and the outer optimizer.
 // A step during a fault may weigh anything from 0 to 2, for the reasons that the tests there show.
-// So one world is bounded by its own faults, and the usual world by much less.
+// So each world may be off by its number of such steps, plus 1 %. Most must be off by much less.
 TEST(SimGlobal, AfterAnyFaultsAllHaveOneModelWithMostOfTheTraining) {
   constexpr uint64_t kWorlds = 20;
   std::vector<double> errors;
@@ -73,7 +78,7 @@ TEST(SimGlobal, AfterAnyFaultsAllHaveOneModelWithMostOfTheTraining) {
     EXPECT_LE(error, static_cast<double>(world.disturbed_steps) + 0.01 * steps);
     errors.push_back(error / steps);
   }
-  // About one world in a hundred is off by more than 7 %, so four of twenty are no accident.
+  // About one world in a hundred is off by more than 7 %. Up to three of the twenty may be.
   std::ranges::sort(errors);
   EXPECT_LE(errors[kWorlds - 4], 0.07);
   EXPECT_LE(errors[kWorlds / 2], 0.03);
@@ -85,6 +90,7 @@ TEST(SimGlobal, HundredsOfReplicasOutliveAnOwnerAndTakeAJoiner) {
     GlobalWorld world(count, TestSeed(), parameters);
     world.RunFor(1.1);
     const std::vector<PeerId>& owners = world.replicas.at(1).protocol.context().membership.owners();
+    // With so many replicas the segments have their least size, 1024 parameters.
     EXPECT_EQ(std::set(owners.begin(), owners.end()).size(), parameters / 1024);
     world.Kill(owners[0]);
     world.Add(/*joins=*/true);
@@ -147,9 +153,11 @@ TEST(SimGlobal, ALinkThatFallsToATenthSoonLosesItsSegmentsAndNoOtherDoes) {
   }
 }
 
-// An exchange takes 7 to 9 s, and replies wait in the owners' queues. Before the late replica owns
-// again, its window must grow, most updates of an exchange must be punctual, and it must replace
-// the quantized copies that it has taken meanwhile. Each of the three takes up to three exchanges.
+// A replica on a slow link is *left out*: it owns no segments, and nobody waits for its updates.
+// Here an exchange takes 7 to 9 s, and replies wait in the owners' queues. Before the late replica
+// owns again, its limit of updates in flight must grow, most updates of an exchange must be
+// punctual, and it must replace the quantized copies that it has taken meanwhile. Each of the three
+// takes up to three exchanges.
 TEST(SimGlobal, WithManySegmentsALateStartOrASlowSpellLeavesNobodyOutForGood) {
   constexpr double kRate = 16000;
   for (const bool starts_late : {true, false}) {
@@ -172,6 +180,8 @@ TEST(SimGlobal, WithManySegmentsALateStartOrASlowSpellLeavesNobodyOutForGood) {
   }
 }
 
+// `backlog_ms` is the delay per message that an overloaded daemon reports. An owner waits that long
+// for each other replica. 15 * 250 ms covers the delay of 3 s, so no update misses its exchange.
 TEST(SimGlobal, OverloadedOwnersWaitForTheLastReplicas) {
   for (const uint32_t backlog_ms : {0, 250}) {
     GlobalWorld world(/*count=*/16, TestSeed(), /*parameters=*/1 << 14);
@@ -185,14 +195,20 @@ TEST(SimGlobal, OverloadedOwnersWaitForTheLastReplicas) {
   }
 }
 
+// The passes over the weights, which encode updates and apply outer steps, may take a twentieth of
+// the training time. NoteCost reports the seconds that they took for the whole model.
 TEST(SimGlobal, ThePassesKeepToTheirShareOfAStepAlthoughOneWasQuick) {
   GlobalWorld world(/*count=*/2, TestSeed());
   Schedule& schedule = world.replicas.at(1).updater.schedule();
   for (const double seconds : {0.095, 0.06, 0.095, 3.0, 0.095}) schedule.NoteCost(seconds, 4096);
   world.RunFor(1);
-  EXPECT_EQ(schedule.interval(), 10);  // a twentieth of 0.2 s in each step
+  // The median of 0.095 s counts. At 0.01 s in each step, that needs 10 steps between two updates.
+  EXPECT_EQ(schedule.interval(), 10);
 }
 
+// To get enough exchanges, a run of 100 steps allows an update only 4 steps for its outer step to
+// return. The delay of 2 s is 10 steps. IsOverdue says that the trainer must wait, which it does
+// only if most owners are late, and never while it is behind the other replicas.
 TEST(SimGlobal, AShortRunWaitsForASlowLinkButNotForOneSlowOwner) {
   for (const PeerId slow_links : {1, 5}) {
     GlobalWorld world(/*count=*/5, TestSeed(), /*parameters=*/1 << 16);
@@ -211,6 +227,7 @@ TEST(SimGlobal, AReplicaKnowsOfAConsensusAtItsStepUntilItTrainsOn) {
   Protocol& caller = world.replicas.at(1).protocol;
   const Context& other = world.replicas.at(2).protocol.context();
   EXPECT_FALSE(other.is_awaited());
+  // Replica 1 announces a consensus at a step that replica 2 passes 2 s later.
   caller.context().trainer.step += 10;
   caller.PauseUpdates();
   world.RunFor(1);
@@ -224,17 +241,23 @@ TEST(SimGlobal, ASegmentCrossesASlowUplinkOnceEachWayAndBothSitesCountByTheirSiz
     GlobalWorld world(/*count=*/16, TestSeed(), /*parameters=*/1 << 14, sites);
     world.uplink_delay = 1;
     world.learn = [&](PeerId id, std::vector<float>& x) {
+      // Site 1 has one replica for every `others` of site 2. So the mean of all replicas is 1, but
+      // with sites of unequal size the mean of the two sites is not.
       const auto others = static_cast<float>(sites.size() - 1);
       for (float& weight : x) weight += world.SiteOf(id) == 1 ? 1 + others / 4 : 0.75F;
     };
     world.RunFor(40);
     ExpectTraining(&world, 0.98, 1.02);
+    // For each outer step, one sum of updates goes to the owner's site, and the step comes back.
     EXPECT_LE(world.codes_between_sites, 2 * world.steps.size());
     for (auto& [id, replica] : world.replicas)
       EXPECT_EQ(replica.protocol.context().counts.late_updates, 0);
   }
 }
 
+// The outer step has momentum in proportion to how much the updates disagree. The *gain* is how far
+// the weights move per step, which is 1 without momentum. A site sends only the mean of its
+// updates, and that must not hide their disagreement.
 TEST(SimGlobal, SitesGetTheGainOfAllTheirReplicas) {
   const auto gain = [](const std::vector<uint64_t>& sites) {
     GlobalWorld world(/*count=*/16, TestSeed(), /*parameters=*/4096, sites);
@@ -253,6 +276,7 @@ TEST(SimGlobal, SitesGetTheGainOfAllTheirReplicas) {
 TEST(SimGlobal, AConsensusFailsWithoutAMemberAndTheNextLosesNothing) {
   GlobalWorld world(/*count=*/4, TestSeed());
   world.RunFor(10);
+  // Replica 2 dies just after the consensus has begun, and no replica succeeds.
   EXPECT_EQ(world.RunConsensus([&] { world.Kill(2); }), 0);
   ExpectTraining(&world, 0.95, 1.02);
 }
@@ -267,6 +291,8 @@ TEST(SimGlobal, NeitherNanNorAWildUpdateEntersTheModel) {
   }
 }
 
+// A segment's record keeps each tensor's *peak*, its largest relative change in one outer step. The
+// steps here shrink to almost nothing, so a joiner can learn the peak only from the record.
 TEST(SimGlobal, AJoinerKnowsHowFarTheWeightsHaveOnceMoved) {
   GlobalWorld world(/*count=*/2, TestSeed(), /*parameters=*/1 << 14);
   world.learn = [&](PeerId, std::vector<float>& x) {

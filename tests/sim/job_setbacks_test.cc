@@ -3,7 +3,9 @@
 //
 // The simulator runs the daemons' real decision logic on one thread, in virtual time. Each
 // SimLaunch imitates one launcher, and its Line describes the command and the script. Machine 0 is
-// the *first* machine, which opens the job.
+// the *first* machine, which opens the job. In a Line, `replicas` is how many the run needs to
+// start, `model` is a checkpoint, and `before` is the script's time to load. A *steerable* script
+// obeys an operator's requests.
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 
@@ -21,6 +23,7 @@ using ::testing::HasSubstr;
 
 constexpr absl::Duration kSecond = absl::Seconds(1);
 
+// Sends an operator's stop to the launch's daemon. The call waits up to 10 s for the saves.
 void Stop(SimLaunch& launch, const std::string& run_id = "") {
   launch.node().Post(absl::ZeroDuration(),
                      SteerRequested{1, {SteerAction::kStop, run_id, 10 * kSecond}});
@@ -36,6 +39,7 @@ std::vector<SimLaunch*> Train(LaunchedMachines* machines, uint32_t count, Line l
   std::vector<SimLaunch*> all;
   line.is_steerable = true;
   for (; line.machine < count; ++line.machine) all.push_back(&machines->Start(line));
+  // Mix runs until all count each other as replicas, and each has averaged with a peer.
   EXPECT_TRUE(machines->Mix(all, 15 * kSecond));
   machines->Run(kSecond);
   return all;
@@ -70,6 +74,7 @@ TEST(JobSetbacks, ATrainerThatRestartsAtAStopTrainsNoMore) {
   for (const uint32_t restarting : {0U, 1U}) {
     LaunchedMachines machines(/*seed=*/1);
     const std::vector<SimLaunch*> all = Train(&machines, 2, {});
+    // The new trainer would load for an hour, so the stop finds it outside the run.
     all[restarting]->RestartTrainer({.step = 3, .origin = 1, .training = 3}, absl::Hours(1));
     machines.Run(3 * kSecond);
     Stop(*all[restarting]);
@@ -78,6 +83,7 @@ TEST(JobSetbacks, ATrainerThatRestartsAtAStopTrainsNoMore) {
   }
 }
 
+// The saves for the stop fail with `disk_error`, so the trainers go on.
 TEST(JobSetbacks, AJobWhoseStopHasFailedTakesNewMachinesAndFinishes) {
   LaunchedMachines machines(/*seed=*/1);
   const Line line = {.steps = 200, .disk_error = "the disk is full"};
@@ -113,8 +119,9 @@ TEST(JobSetbacks, TheOthersWaitForAMachineThatFailsBeforeTheStart) {
   }
 }
 
-// The three trainers arrive in every order, or together. Each of the two models gets the lower hash
-// once, so that neither order nor hash can decide.
+// `schema` stands for the hash of a model's shapes, and machine 1 has the wrong one. The three
+// base-3 digits of `order` let each trainer arrive after 0, 4 or 8 s. Each of the two models gets
+// the lower hash once, so that neither order nor hash can decide.
 TEST(JobSetbacks, OnlyTheMachineWhoseModelDiffersFromTheFirstOnesEnds) {
   for (uint32_t order = 0; order < 27; ++order) {
     for (const auto& [right, wrong] : {std::pair<uint64_t, uint64_t>{2, 3}, {3, 2}}) {

@@ -1,14 +1,14 @@
 // Tests the life cycle of jobs of `weightmesh run` in the simulator: machines come back, arrive
-// after the end, fail before the start, or begin another job with the same token.
+// after the end, fail before the start, or begin another job with the same secret token.
 //
 // The simulator runs the daemons' real decision logic on one thread, in virtual time. Each
 // SimLaunch imitates one launcher, and its Line describes the command and the script. Machine 0 is
-// the *first* machine, which opens the job. The *token* is the job's secret, and a *seed* is an
-// address by which a daemon finds the mesh. A restarted daemon is a new *node*. A model's `origin`
-// shows from which initial weights it descends.
+// the *first* machine, which opens the job, and the others name it in --join. A restarted daemon is
+// a new *node*.
 //
 // For example, the Line {.replicas = 2, .steps = 20, .before = 5 s, .after = 9 s} is a script that
-// sets up for 5 s, waits for a second replica, trains to step 20, and exits 9 s later.
+// sets up for 5 s, waits for a second replica, trains to step 20, and exits 9 s later. By default a
+// script needs one replica and never ends. A step takes 120 ms, and `.model` is a checkpoint.
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 
@@ -31,6 +31,8 @@ using ::testing::HasSubstr;
 constexpr absl::Duration kSecond = absl::Seconds(1);
 constexpr absl::Duration kComesBackWithin = absl::Seconds(10);
 
+// The origin shows from which initial weights a model descends. Each launch has its own, unless its
+// Line gives one.
 double OriginOf(const SimLaunch& launch) { return launch.trainer()->model().origin; }
 uint64_t StepOf(const SimLaunch& launch) { return launch.trainer()->model().step; }
 
@@ -71,6 +73,7 @@ TEST(Job, EachMachineComesBackAsANewNodeHoweverLongItWasAway) {
   }
 }
 
+// Machine 2 names the dead machine 0 in --join, so it can return only if machine 1 calls it.
 TEST(Job, AMachineComesBackAlthoughTheOneInItsLineIsGone) {
   LaunchedMachines machines(/*seed=*/1);
   const std::vector<SimLaunch*> all = Train(&machines, 3, {.replicas = 3});
@@ -81,7 +84,8 @@ TEST(Job, AMachineComesBackAlthoughTheOneInItsLineIsGone) {
       machines.Mix({all[1], &machines.Start({.machine = 2, .replicas = 3})}, kComesBackWithin));
 }
 
-// Otherwise its launcher would warn of a machine that has left in order.
+// Otherwise the slower machine's launcher would warn of a lost machine, although that has finished.
+// `ends_at` is 0 until the daemon knows that a trainer has finished.
 TEST(Job, ALauncherLearnsOfTheEndBeforeTheFinishedMachineIsGone) {
   for (uint64_t seed = 1; seed <= 20; ++seed) {
     LaunchedMachines machines(seed);
@@ -94,7 +98,9 @@ TEST(Job, ALauncherLearnsOfTheEndBeforeTheFinishedMachineIsGone) {
   }
 }
 
-// Any other address may belong to another mesh by now.
+// A *seed* is an address by which daemons find the mesh, here that of node 0. A new daemon that
+// knows nobody appears at a lost node's address. The mesh may take it in only at the seed's
+// address, because any other may belong to another mesh by now.
 TEST(Job, WithoutALauncherOnlyASeedComesBackAsANewNode) {
   for (const uint32_t lost : {0U, 1U}) {
     SimOptions options;
@@ -127,6 +133,7 @@ TEST(Job, AFirstMachineMayOnlyRelayForOthers) {
   const std::vector<SimLaunch*> all = {&machines.Start({.machine = 1, .replicas = 2}),
                                        &machines.Start({.machine = 2, .replicas = 2})};
   ASSERT_TRUE(machines.Mix(all, 15 * kSecond));
+  // Both trainers restart without a checkpoint ({}), and must not begin the run again from nothing.
   for (SimLaunch* launch : all) launch->RestartTrainer({}, kSecond);
   EXPECT_FALSE(machines.Mix(all, 30 * kSecond));
   all[0]->RestartTrainer({.step = 40, .origin = 1024, .training = 40}, kSecond);
@@ -153,6 +160,7 @@ TEST(Job, AMachineThatComesAsTheJobEndsNeverTrainsAlone) {
       too_late += late.end() == End::kOver;
     }
   }
+  // Most of the 54 arrivals must really have come after the end.
   EXPECT_GT(too_late, 30);
 }
 
@@ -164,12 +172,14 @@ TEST(Job, AMachineThatWasLostShortlyBeforeTheEndIsToldOfItAndRunsNoTrainer) {
     all[lost]->Kill();
     SimLaunch& last = *all[1 - lost];
     machines.Run(8 * kSecond);
+    // The finished daemon stays up to 15 s, to tell the lost machine that the job is over (kOver).
     ASSERT_EQ(last.end(), End::kFinished);
     EXPECT_EQ(last.node().job().first_node_is_lost, lost == 0);
     SimLaunch& again = machines.Start({.machine = lost});
     ASSERT_TRUE(machines.Run(6 * kSecond, AreGone({&last, &again})));
     EXPECT_EQ(again.end(), End::kOver);
     EXPECT_FALSE(again.has_trained());
+    // The first machine starts its script at once, and any other only after it has met the job.
     EXPECT_EQ(again.has_started_trainer(), lost == 0);
   }
 }
@@ -218,11 +228,13 @@ TEST(Job, TheFirstMachinesNextJobStaysApartFromOneThatGoesOn) {
   SimLaunch& next = machines.Start({});
   machines.Run(30 * kSecond);
   ASSERT_TRUE(next.trains());
+  // shared_step() is the last step at which it has averaged with another replica.
   EXPECT_EQ(next.trainer()->shared_step(), 0U);
   EXPECT_NE(OriginOf(next), OriginOf(other));
 }
 
-// As in a new container. The other machine still evaluates the finished job's model.
+// The first machine returns with another machine id, as in a new container. The other machine still
+// evaluates the finished job's model.
 TEST(Job, TheNextJobMayComeFromAFirstMachineWithAnotherIdentity) {
   LaunchedMachines machines(/*seed=*/1);
   SimLaunch& first = machines.Start({.replicas = 2, .steps = 20});
@@ -340,6 +352,7 @@ class Supervised {
   }
 
  private:
+  // Expects that all models descend from the first one, and that the run's step has not gone back.
   void Check() {
     uint64_t highest = 0;
     for (const SimLaunch* launch : all_) {

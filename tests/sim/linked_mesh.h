@@ -26,8 +26,11 @@ struct Setting {
   absl::Duration model_time() const { return absl::Seconds(model_bytes * 8e-6 / mbit); }
 };
 
-// Each node has a link to a central switch. A round trip crosses two links twice, so each link gets
-// a quarter of it as its delay.
+// The run waits for all replicas, and trains without end in steps of 100 ms. A wait for weights
+// lasts as long as data keeps arriving.
+//
+// Each node has a link to a central switch, whose router queues up to 30 ms of data. A round trip
+// crosses two links twice, so each link gets a quarter of it as its delay.
 inline SimOptions OptionsOf(const Setting& setting) {
   SimOptions options;
   options.nodes = setting.replicas;

@@ -3,9 +3,12 @@
 //
 // The simulator runs the daemons' real decision logic on one thread, in virtual time. In a gossip
 // *round*, each replica publishes its weights, pulls its peers' weights and averages (*mixes*)
-// them. A *segment* is a slice of the model that travels as a unit. A pull is *redirected* if its
-// source cannot serve it. A *consensus* makes all replicas' weights agree. A *shortfall* is the
-// daemon's report that weights fail to arrive, with the cause.
+// them. A *segment* is a slice of the model that travels as a unit. In the default mode, lockstep,
+// each step waits for its round. In overlap and async the pulls run during the next steps.
+//
+// By default a step takes 100 ms, and the round deadline is 5 s, but a wait goes on while data
+// arrives. model_time() is the time in which a link carries the model once. ArrivedShare(0, n) is
+// the fraction of the first n trainers' pulls that have arrived.
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 
@@ -55,7 +58,8 @@ double TrueDistance(Simulator* sim) {
   return sum / sim->trainers();
 }
 
-// Returns how many trainers were told that all agree.
+// Runs a *consensus*, which makes the replicas' weights agree within kEpsilon. Returns how many
+// trainers were told that it has succeeded.
 uint32_t AgreeAll(Simulator* sim, absl::Duration timeout) {
   for (uint32_t k = 0; k < sim->trainers(); ++k) sim->trainer(k).Agree(kEpsilon, timeout);
   EXPECT_TRUE(RunUntilAll(sim, 2 * timeout, &SimTrainer::IsDone));
@@ -64,6 +68,7 @@ uint32_t AgreeAll(Simulator* sim, absl::Duration timeout) {
   return agreed;
 }
 
+// The daemon's report that weights fail to arrive, with the cause. Empty if all is well.
 std::string ShortfallAt(Simulator* sim, uint32_t node) {
   return sim->node(node).core().Stats("").front().shortfall;
 }
@@ -79,6 +84,7 @@ void ExpectTraining(const Setting& setting, SimOptions options) {
   options.noise = 1e-4;
   options.step_jitter = 0.1;
   options.step = std::max(options.step, setting.model_time() / 30);
+  // A generous time for one round, from which the limits below follow.
   const absl::Duration round = 2 * setting.model_time() + 8 * setting.round_trip + 2 * options.step;
   Warnings warnings;
   Simulator sim(options);
@@ -90,7 +96,8 @@ void ExpectTraining(const Setting& setting, SimOptions options) {
             setting.mode == Mode::kLockstep ? 1 : 0.8);
   for (uint32_t k = 0; k < sim.trainers(); ++k) {
     EXPECT_GE(MixesOfSegments(sim, k).first, 2U);
-    // In overlap a replica may skip a round to keep up, which redirects its readers.
+    // A pull is *redirected* if its source cannot serve it. That is normal only in overlap, where a
+    // replica may skip a round to keep up.
     EXPECT_TRUE(setting.mode == Mode::kOverlap || sim.StatisticsOf(k).redirects == 0);
   }
   EXPECT_EQ(AgreeAll(&sim, absl::Minutes(1) + 50 * round), sim.trainers());
@@ -105,6 +112,7 @@ uint64_t LinkSeeds(uint64_t usual) {
   return wanted == nullptr ? usual : std::strtoull(wanted, nullptr, 10);
 }
 
+// A random number that is uniform on a logarithmic scale.
 double Between(double low, double high, CounterRng* rng) {
   return low * std::pow(high / low, rng->Unit());
 }
@@ -129,7 +137,7 @@ TEST(LinksTest, AnyModelTrainsOverAnyLink) {
   }
 }
 
-// A minority is up to 12 times slower, in one direction or in both.
+// A minority is up to 12 times slower, in both directions or only in sending (`sending_part`).
 TEST(LinksTest, AnyModelTrainsOverUnequalLinks) {
   for (uint64_t seed = 1; seed <= LinkSeeds(12); ++seed) {
     SCOPED_TRACE(seed);
@@ -183,7 +191,7 @@ TEST(LinksTest, TheCornersTrain) {
   }
 }
 
-// The most extreme corner of the ranges.
+// 30 GB take 13 hours at 5 Mbit/s. TheCornersTrain leaves this corner out.
 TEST(LinksTest, ARoundMayTakeHalfADay) {
   const Setting setting{
       .replicas = 2, .model_bytes = 30e9, .mbit = 5, .round_trip = absl::Milliseconds(600)};
@@ -196,6 +204,7 @@ TEST(LinksTest, ARoundMayTakeHalfADay) {
   EXPECT_THAT(warnings.lines(), IsEmpty());
 }
 
+// A segment of 28 MB takes 11 s at 20 Mbit/s.
 TEST(LinksTest, ASegmentMayTakeLongerThanTheDeadline) {
   const Setting setting{.replicas = 4, .model_bytes = 500e6, .mbit = 20};
   SimOptions options = OptionsOf(setting);
@@ -204,6 +213,8 @@ TEST(LinksTest, ASegmentMayTakeLongerThanTheDeadline) {
   ExpectTraining(setting, options);
 }
 
+// The *window* limits the bytes in flight. It must grow until a round takes at most 20 % longer
+// than the link needs.
 TEST(LinksTest, TheWindowFillsAFarLink) {
   const Setting setting{
       .replicas = 4, .model_bytes = 100e6, .mbit = 100, .round_trip = absl::Milliseconds(150)};
@@ -244,6 +255,7 @@ TEST(LinksTest, AStoppedTrainerIsWaitedForOnce) {
   sim.StartAll();
   ASSERT_TRUE(RunRounds(&sim, 3, absl::Minutes(1)));
   sim.trainer(1).Stop();
+  // One deadline of 5 s and 20 steps fit into 9 s, but a second deadline does not.
   EXPECT_TRUE(RunRounds(&sim, 20, absl::Seconds(9), /*trainers=*/1));
   sim.RunFor(absl::Seconds(20));
   EXPECT_THAT(ShortfallAt(&sim, 0), HasSubstr("late for the exchange"));
@@ -261,7 +273,7 @@ TEST(LinksTest, ATricklingPeerDoesNotHoldTheRest) {
                           .round_trip = absl::Milliseconds(1),
                           .mode = mode};
     SimOptions options = OptionsOf(setting);
-    options.links[3].bytes_a_second /= 200;  // its third of a round would take 160 s
+    options.links[3].bytes_a_second /= 200;  // the model then takes 160 s instead of 0.8 s
     Simulator sim(options);
     sim.StartAll();
     EXPECT_TRUE(RunRounds(&sim, 20, 20 * 5 * setting.model_time(), /*trainers=*/3));
@@ -281,6 +293,7 @@ TEST(LinksTest, UnderAHardDeadlineTheSegmentsTakeTurnsAndTheConsensusCoversAll) 
                                  .mode = Mode::kOverlap}}) {
     SCOPED_TRACE(setting.replicas);
     SimOptions options = OptionsOf(setting);
+    // Each round now ends after 5 s, in which a link carries only 12.5 MB of the model.
     options.follows_progress = false;
     Simulator sim(options);
     sim.StartAll();
@@ -293,6 +306,7 @@ TEST(LinksTest, UnderAHardDeadlineTheSegmentsTakeTurnsAndTheConsensusCoversAll) 
       // The link has 20 Mbit/s. A rate above that would hide the cause.
       EXPECT_THAT(ShortfallAt(&sim, 0), testing::ContainsRegex("measured (1[0-9]|2[01]) Mbit/s"));
     }
+    // Scatter restores the random initial weights, so the consensus must average every segment.
     for (uint32_t k = 0; k < sim.trainers(); ++k) sim.trainer(k).Scatter();
     ASSERT_TRUE(RunRounds(&sim, 1, absl::Minutes(1)));
     EXPECT_EQ(AgreeAll(&sim, absl::Hours(1)), sim.trainers());
@@ -301,7 +315,8 @@ TEST(LinksTest, UnderAHardDeadlineTheSegmentsTakeTurnsAndTheConsensusCoversAll) 
   }
 }
 
-// Each site's replicas become equal, and see only each other.
+// Each site is one node with three replicas, and no segment can cross the link within the deadline.
+// The replicas of a node become equal, which they must not take for a consensus of all six.
 TEST(LinksTest, TwoSitesWithoutDataBetweenThemDoNotAgree) {
   SimOptions options = OptionsOf({.replicas = 2, .model_bytes = 1e9, .mbit = 0.01});
   options.replicas_per_node = 3;
@@ -325,6 +340,7 @@ TEST(LinksTest, StepsDoNotWaitForASlowLink) {
     Simulator sim(OptionsOf(setting));
     sim.StartAll();
     sim.RunFor(absl::Seconds(25));
+    // 25 s have room for 250 steps, and for three whole transfers of the model at 6.4 s each.
     EXPECT_GE(sim.trainer(0).steps(), 230U);
     EXPECT_EQ(MixesOfSegments(sim, 0).first, 3U);
   }
@@ -343,6 +359,8 @@ TEST(LinksTest, AJoinAndADrainTakeAsLongAsTheLinkNeeds) {
   SimTrainer& joiner = sim.AddTrainer(2, 2, [](TrainerOptions* trainer) { trainer->joins = true; });
   joiner.Start();
   ASSERT_TRUE(sim.RunUntil([&] { return joiner.steps() == 2; }, 12 * setting.model_time()));
+  // A *drain* makes the daemon's trainer leave the run. The model takes 80 s, so the deadline of 10
+  // s must stretch while the peers still read its last weights.
   sim.node(2).Post(absl::ZeroDuration(), DrainRequested{.deadline = absl::Seconds(10),
                                                         .leaves_mesh = false,
                                                         .follows_progress = true});

@@ -2,8 +2,9 @@
 // gone, and still find one that comes back.
 //
 // A *sync* is the periodic message in which daemons tell each other their state. Preemptible
-// machines come and go, so failed syncs to them must not pile up. A *seed* is an address that a
-// daemon is configured to call, and the *first* machine is the one that opened the job.
+// machines come and go, so failed syncs to them must not pile up. Each launch imitates one
+// `weightmesh run`. Machine 0 is the *first* machine, which opens the job. Every other one is
+// configured to call one address, its *seed*: that of the machine `joins_at`, by default 0.
 #include <gtest/gtest.h>
 
 #include <cstdint>
@@ -48,11 +49,14 @@ TEST(LostMachines, TheirSyncsAreLimitedForEachAndInTotal) {
     machines.sim().Watch(&failed);
     machines.Run(kMinute);
     EXPECT_GT(failed.count, 0);
+    // A daemon calls a long-lost machine every 30 s, and all lost machines together at most every 2
+    // s. In a minute that makes 2 calls, or up to 31.
     EXPECT_LE(failed.count, count == 1 ? 2 : 31);
   }
 }
 
-// If nobody called it, the restarted first machine would begin a second job after 5 s.
+// The restarted first machine has no seed. If nobody called it, it would begin a second job after 5
+// s. Equal `origin`s show that it has got the running job's weights instead.
 TEST(LostMachines, TheFirstMachineIsFoundAtOnceEvenIfItIsNobodysSeed) {
   LaunchedMachines machines(1);
   SimLaunch& first = machines.Start({});
@@ -80,6 +84,7 @@ TEST(LostMachines, ALongPartitionHealsWithoutASeed) {
   machines.sim().Part([alone](uint32_t a, uint32_t b) { return (a == alone) != (b == alone); });
   machines.Run(11 * kMinute);
   machines.sim().Part(nullptr);
+  // Mix runs until all count each other as replicas, and each has averaged with a peer.
   EXPECT_TRUE(machines.Mix(all, kMinute));
 }
 

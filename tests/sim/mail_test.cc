@@ -3,9 +3,8 @@
 // slow or hung receiver must not delay the others.
 //
 // With "auto", replicas send their weight updates as such datagrams, and gossip *rounds* are empty:
-// they only keep the replicas in step, and carry a few shared numbers (*marks*). A trainer and its
-// daemon pass datagrams through a *window* of shared memory, and talk in *notes*. A *site* is a
-// group of machines that share one slow uplink.
+// they only keep the replicas in step. In Mode::kLockstep each step waits for its round, normally
+// up to a deadline of 5 s. A *site* is a group of machines that share one slow uplink.
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 
@@ -89,6 +88,7 @@ struct Post {
 TEST(SimMail, FillsTheLinkAndKeepsItsQueueShort) {
   for (const auto& [bytes, share] : {std::pair(5000U, 0.8), std::pair(64000U, 0.6)}) {
     Post post(Machines(12), bytes);
+    // The queue may hold 0.15 s of data, plus three datagrams.
     EXPECT_LT(post.Measure(/*seconds=*/60), absl::Seconds(0.15 + 3 * bytes / kRate));
     double sum = 0;
     for (size_t sender = 0; sender < 12; ++sender) {
@@ -106,6 +106,8 @@ TEST(SimMail, ASiteSharesItsUplinkAndStaysFastWithin) {
   Post post(TwoSites(8, 3, kRate / 2));
   EXPECT_LT(post.Measure(), absl::Milliseconds(500));
   for (size_t k = 0; k < 8; ++k) {
+    // Eight senders share an uplink of kRate / 2. Each must get 70 % of its part of that, and still
+    // send at 70 % of kRate within its site.
     EXPECT_GT(post.Rate(k, 8, 10), 0.7 / 2 / 8);
     EXPECT_GT(post.Rate(k, 0, 7), 0.7);
     for (size_t other = 0; other < post.boxes.size(); ++other) {
@@ -136,6 +138,7 @@ TEST(SimMail, ASlowLinkHoldsNoOtherUp) {
   post.Measure(/*seconds=*/60);
   for (size_t k = 1; k < 8; ++k) {
     EXPECT_GT(post.Rate(k, 1, 7), 0.8);
+    // Seven senders share the slow link of kRate / 10, and each must get half of its part.
     EXPECT_GT(post.Rate(k, 0, 0), 0.05 / 7);
   }
   EXPECT_THAT(post.warnings.lines(), IsEmpty());
@@ -155,6 +158,8 @@ TEST(SimMail, AReplicaThatIsLeftOutDoesNotRunAheadOfOthersThatWaitForTheirLinks)
   SimOptions options = Machines(3);
   options.run.mode = Mode::kLockstep;
   Post post(options);
+  // A replica is *left out* if its link is too slow for the others to wait for its updates. Its
+  // trainer reports that, and a report counts only if `parameters` is not 0.
   post.boxes[0].Report({.parameters = 1, .is_left_out = 1});
   post.sim.trainer(1).Stop();
   post.sim.trainer(2).Stop();
@@ -163,6 +168,7 @@ TEST(SimMail, AReplicaThatIsLeftOutDoesNotRunAheadOfOthersThatWaitForTheirLinks)
   EXPECT_LE(post.sim.trainer(0).steps() - before, 2);
 }
 
+// *Marks* are a few numbers that the replicas share through the rounds.
 TEST(SimMail, AllGetTheMarksOfAReplicaWhosePullsAreLate) {
   SimOptions options = Machines(4);
   options.run.mode = Mode::kLockstep;
@@ -174,6 +180,8 @@ TEST(SimMail, AllGetTheMarksOfAReplicaWhosePullsAreLate) {
   for (uint32_t k = 0; k < 3; ++k) EXPECT_EQ(post.sim.trainer(k).heard_mark(), 42U);
 }
 
+// Timers that fire late are the sign of overload. An overloaded daemon with at least 12 peers waits
+// longer than the deadline, here for more than 15 s.
 TEST(SimMail, InAnOverloadedCrowdNobodyRunsAheadOfALateReplica) {
   for (const bool is_overloaded : {false, true}) {
     SimOptions options = Machines(13);
@@ -192,6 +200,9 @@ TEST(SimMail, InAnOverloadedCrowdNobodyRunsAheadOfALateReplica) {
   }
 }
 
+// A daemon keeps published weights (a *snapshot*) for up to 4.5 s, until their reader has pulled
+// them. Keeping them for the stopped replica would block trainer 1 during the 4 s that are
+// measured.
 TEST(SimMail, NobodyKeepsASnapshotForAReplicaThatIsLeftOut) {
   SimOptions options = Machines(3);
   options.run.mode = Mode::kLockstep;
@@ -217,11 +228,12 @@ TEST(SimMail, ATrainerThatHangsAndADaemonThatStopsHoldNoOtherUp) {
 TEST(SimMail, GoesOnAfterAPartition) {
   for (const int seconds : {1, 4, 60}) {
     Post post(Machines(3));
-    post.sim.Part([](uint32_t a, uint32_t b) { return a + b == 1; });
+    post.sim.Part([](uint32_t a, uint32_t b) { return a + b == 1; });  // only nodes 0 and 1
     post.sim.RunFor(absl::Seconds(seconds));
     post.sim.Part(nullptr);
     post.sim.RunFor(absl::Seconds(30));
     post.Measure();
+    // Each sender divides its link between two peers, so 0.5 would be the full rate.
     EXPECT_GT(post.Rate(0, 1, 1), 0.3) << seconds;
     EXPECT_GT(post.Rate(1, 0, 0), 0.3) << seconds;
   }
@@ -243,10 +255,14 @@ TEST(SimMail, GoesOnWithADaemonThatHasRestarted) {
   ASSERT_TRUE(post.sim.RunUntil([&] { return Trains(again); }, absl::Minutes(1)));
   post.boxes.emplace_back(&post.sim, again, 5000);
   post.Measure();
+  // Box 3 is the new mailbox on node 2. With two peers, 0.5 would be the full rate.
   EXPECT_GT(post.Rate(0, 3, 3), 0.3);
   EXPECT_GT(post.Rate(3, 0, 0), 0.3);
 }
 
+// A trainer and its daemon pass datagrams through the slots of a *window* of shared memory, and
+// talk in *notes*. A drain makes trainer 3 leave the run. Trainer 2 names a slot that does not
+// exist, so it loses its window, but stays a member.
 TEST(SimMail, ADrainAndAFalseNoteFreeTheWindow) {
   Post post(Machines(4));
   post.sim.node(3).Drain(absl::Seconds(30), /*ends=*/false);
@@ -260,6 +276,7 @@ TEST(SimMail, ADrainAndAFalseNoteFreeTheWindow) {
   EXPECT_GT(post.Rate(0, 1, 1), 0.8);
 }
 
+// A *shortfall* is the daemon's report that weights fail to arrive. Empty rounds carry none.
 TEST(SimMail, MissedEmptyRoundsAreNoShortfall) {
   Post post(Machines(2));
   post.sim.trainer(1).Stop();

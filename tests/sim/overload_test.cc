@@ -14,7 +14,7 @@ namespace {
 TEST(SimOverload, AJobOf64StartsWithoutAWarningAndStillFindsADeath) {
   SimOptions options = OptionsOf({.replicas = 64, .model_bytes = 4, .mode = Mode::kOverlap});
   options.step = absl::Seconds(1);
-  options.wave = 1;
+  options.wave = 1;  // one daemon starts each second
   // As measured with 64 daemons on two cores.
   options.call_work = absl::Milliseconds(30);
   options.handshake_work = absl::Milliseconds(300);
@@ -29,6 +29,7 @@ TEST(SimOverload, AJobOf64StartsWithoutAWarningAndStillFindsADeath) {
   sim.RunFor(absl::Minutes(1));
   EXPECT_THAT(warnings.lines(), ::testing::IsEmpty());
 
+  // Node 7 is cut off, and each of the other 63 daemons must report its death once.
   sim.Part([](uint32_t a, uint32_t b) { return (a == 7) != (b == 7); });
   sim.RunFor(absl::Minutes(1));
   EXPECT_THAT(warnings.lines(),
@@ -53,10 +54,13 @@ Bottleneck::Kind BottleneckWith(absl::Duration timer_delay, double model_bytes =
   }
   sim.RunFor(absl::Minutes(1));
   const RunProgress run = sim.node(0).core().Progress("").at(0);
+  // After the pause there is no present bottleneck.
   EXPECT_EQ(run.bottleneck.kind, Bottleneck::kUnknown);
   return run.usual_bottleneck.kind;
 }
 
+// A daemon ignores timers that are up to 4 ms late. At 12 ms it counts as short of processor time,
+// and the finding blames the processors (kOwner). A model of 4 bytes leaves the links idle.
 TEST(SimOverload, IsToldFromASlowLink) {
   EXPECT_EQ(BottleneckWith(absl::Milliseconds(4)), Bottleneck::kLink);
   EXPECT_EQ(BottleneckWith(absl::Milliseconds(12)), Bottleneck::kOwner);

@@ -215,6 +215,7 @@ TEST(RoutesSim, WhereAllCanBeDialedNothingIsTriedAndADeathShowsAtOnce) {
 TEST(RoutesSim, DaemonsBehindProxiesReachAllAndLeaveTheProxyWhenTheyCan) {
   for (uint64_t seed = 1; seed <= 20; ++seed) {
     SCOPED_TRACE(seed);
+    // Nobody can dial directly. Daemons 1 and 2 reach daemon 0 through their proxies.
     const std::vector<bool> none(3);
     RouteWorld world({none, none, none}, seed, {none, {true, false, false}, {true, false, false}});
     world.Run(absl::Seconds(8));
@@ -222,6 +223,7 @@ TEST(RoutesSim, DaemonsBehindProxiesReachAllAndLeaveTheProxyWhenTheyCan) {
     EXPECT_EQ(world.RouteOf(1, 0).kind, Route::kProxy);
     EXPECT_EQ(world.RouteOf(1, 2).kind, Route::kRelay);
     world.LetDial(1, 0);
+    // While a detour works, better routes are tried again after pauses of up to 60 s.
     world.Run(absl::Seconds(70));
     EXPECT_EQ(world.RouteOf(1, 0).kind, Route::kDirect);
   }
@@ -238,6 +240,8 @@ TEST(RoutesSim, AProxyThatIsNotNeededIsNotAskedAndDelaysNoDeath) {
   EXPECT_EQ(world.held, 0);
 }
 
+// A *seed* is a configured address, whose node id is not known yet. Failed returns whether the
+// failed call should be held back until a search for another route has ended.
 TEST(Routes, ASeedIsTriedByProxyAndNoCallWaitsForThat) {
   Routes routes({1, 1}, /*relays=*/true, [](const std::string&) { return true; });
   const absl::Time now = absl::UnixEpoch();
@@ -249,6 +253,9 @@ TEST(Routes, ASeedIsTriedByProxyAndNoCallWaitsForThat) {
   EXPECT_TRUE(routes.At("a:1").empty());
 }
 
+// Daemon 0 cannot dial daemon 1. So daemon 1 *waits* at daemon 0 as its guest: it keeps a call
+// open, over which it can be asked for a tunnel. The direct route is tried again after pauses that
+// double from 1 s to 60 s.
 TEST(RoutesSim, APortThatOpensIsFoundAndTheWaitingEnds) {
   RouteWorld world({{true, false}, {true, true}}, 1);
   world.Run(absl::Minutes(5));
@@ -260,6 +267,8 @@ TEST(RoutesSim, APortThatOpensIsFoundAndTheWaitingEnds) {
   EXPECT_EQ(world.waits_open, 0);
 }
 
+// All can dial daemon 0, and nobody can dial 1 or 2. DropTunnels is what a daemon does when it
+// takes the callee for dead. The route then falls back to kDirect until a search finds another.
 TEST(RoutesSim, ATunnelThatWasDroppedComesBackOnlyIfItsDaemonLives) {
   for (const bool lives : {false, true}) {
     RouteWorld world({{true, false, false}, {true, true, false}, {true, false, true}}, 1);
@@ -273,6 +282,7 @@ TEST(RoutesSim, ATunnelThatWasDroppedComesBackOnlyIfItsDaemonLives) {
   }
 }
 
+// Calls are slow while the mesh is overloaded. A timeout then says nothing about the route.
 TEST(Routes, WhileAllCallsAreSlowOnlyARefusalStartsASearch) {
   Routes routes({1, 1}, /*relays=*/true);
   routes.set_calls_are_slow(true);
@@ -295,6 +305,9 @@ TEST(Routes, WhileAllCallsAreSlowOnlyARefusalStartsASearch) {
   EXPECT_TRUE(tries());
 }
 
+// Sixteen relays are known, and trials of tunnels get no answer. At most 4 trials may be open for
+// each of the 8 callees, and at most 2 in all while calls are slow. Each trial that ends makes room
+// for one more.
 TEST(Routes, LateTunnelsCauseNoFurtherOnes) {
   for (const auto& [are_slow, expected] : {std::pair(false, 8 * 4U), std::pair(true, 2U)}) {
     Routes routes({1, 1}, /*relays=*/true);

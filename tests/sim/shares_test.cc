@@ -4,8 +4,7 @@
 // The simulator runs the daemons' real decision logic on one thread, in virtual time. In a gossip
 // *round*, each replica publishes its weights, pulls its peers' weights and averages (*mixes*)
 // them. A *segment* is a slice of the model that travels as a unit. A share of 1/n has the
-// `share_period` n. A *site* is a group of machines that share one slow uplink. The *donor* is the
-// replica that sends its state to a *joiner*, a replica that enters a running job.
+// `share_period` n, and `share.from` is the round of its last change, or kNoRound without one.
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 
@@ -55,6 +54,7 @@ double RunRounds(Simulator* sim, uint64_t rounds) {
   return absl::ToDoubleSeconds(sim->elapsed() - begun) / static_cast<double>(rounds);
 }
 
+// Starts the run, gives the shares 20 rounds to settle, and then measures the time of a round.
 double SettledRoundSeconds(Simulator* sim) {
   sim->StartAll();
   RunRounds(sim, 20);
@@ -69,6 +69,7 @@ ReplicaSnapshot Seen(Simulator* sim, uint32_t trainer = kSlow) {
   return {};
 }
 
+// The replicas that have less than a whole share.
 std::vector<uint32_t> SlowOnes(Simulator* sim) {
   std::vector<uint32_t> slow;
   for (uint32_t k = 0; k < sim->trainers(); ++k) {
@@ -87,6 +88,7 @@ void ExpectAllTrainingIsKept(const Simulator& sim) {
   for (const auto& [round, record] : sim.ledger().rounds()) {
     if (record.mixes < sim.trainers()) break;
     for (uint32_t segment = 0; segment < segments; ++segment) {
+      // `unmixed` is the sum of the weights that the replicas would have without any mixing.
       ASSERT_NEAR(sim.ledger().Mean(record, segment),
                   static_cast<double>(record.unmixed[segment]) / sim.trainers(), 1e-9)
           << Value(round);
@@ -143,6 +145,8 @@ TEST(Shares, AnyMinorityOfSlowLinksKeepsTheMeanAndStarvesNobody) {
   }
 }
 
+// The option `equal_shares` turns shares off. The final weights must be identical in all cases in
+// which no share falls, which includes a link that is only 1.5 times slower.
 TEST(Shares, EqualLinksAndTheOptionGiveTheSameBits) {
   std::set<std::vector<double>> results;
   for (const auto& [slower, is_off] :
@@ -158,6 +162,8 @@ TEST(Shares, EqualLinksAndTheOptionGiveTheSameBits) {
   EXPECT_EQ(results.size(), 1U);
 }
 
+// No share may fall for a distant link, for a slow trainer, for a slow link whose transfers are
+// short beside a step, or in a run of only two replicas.
 TEST(Shares, OnlyASlowLinkThatCostsTimeHasASmallerShare) {
   SimOptions far = OneSlow(/*slower=*/1, /*replicas=*/6, Mode::kLockstep, /*model_bytes=*/1e5);
   far.links[kSlow].delay = absl::Milliseconds(100);
@@ -224,6 +230,8 @@ TEST(Shares, OverlapAndAsyncFollowThem) {
       const ReplicaStatistics before = sim.StatisticsOf(kSlow);
       EXPECT_LT(RunRounds(&sim, 100), 0.5) << "a whole share takes 1.6 s";
       const ReplicaStatistics after = sim.StatisticsOf(kSlow);
+      // The others must still read the slow replica, at nearly one segment in each of the 100
+      // rounds.
       EXPECT_GT(after.segments_read, before.segments_read + 80);
       for (uint32_t k = 0; k < options.segments; ++k) {
         EXPECT_GT(after.segments[k].bytes_received, before.segments[k].bytes_received) << k;
@@ -238,13 +246,15 @@ TEST(Shares, ALinkThatIsTooSlowToHelpIsNamedOnce) {
   Simulator sim(OneSlow(/*slower=*/80, /*replicas=*/5, Mode::kLockstep, /*model_bytes=*/0.5e6));
   sim.Watch(&warnings);
   SettledRoundSeconds(&sim);
+  // The model has 18 segments, and the smallest share is one segment in each round.
   EXPECT_EQ(Seen(&sim).share_period, 18U);
   EXPECT_THAT(Seen(&sim).share_reason, HasSubstr("too slow to help"));
   EXPECT_THAT(warnings.lines(),
               ElementsAre(HasSubstr("replica 1 of run run takes part in 1 of 18")));
 }
 
-// Each machine has 1 Gbit/s.
+// A *site* is a group of machines that share one uplink. Each pair gives a site's number of
+// machines and its uplink's Mbit/s. Each machine has 1 Gbit/s.
 SimOptions SitesWithUplinks(const std::vector<std::pair<uint32_t, double>>& sizes_and_mbit) {
   uint32_t nodes = 0;
   for (const auto& [size, mbit] : sizes_and_mbit) nodes += size;
@@ -260,6 +270,7 @@ SimOptions SitesWithUplinks(const std::vector<std::pair<uint32_t, double>>& size
 }
 
 TEST(Shares, ADistantSiteTakesASmallerShareAndEqualSitesDoNot) {
+  // Each layout comes with the replicas whose share must fall.
   const std::vector<std::pair<SimOptions, std::vector<uint32_t>>> layouts = {
       {SitesWithUplinks({{4, 20}, {4, 20}}), {}},
       {SitesWithUplinks({{5, 20}, {3, 20}, {1, 20}}), {}},
@@ -271,6 +282,7 @@ TEST(Shares, ADistantSiteTakesASmallerShareAndEqualSitesDoNot) {
     SCOPED_TRACE(testing::PrintToString(options.sites));
     Simulator sim(options);
     const double seconds = SettledRoundSeconds(&sim);
+    // With whole shares, the model of 2 MB would need 0.8 s or more on the slowest uplink.
     EXPECT_TRUE(slow.empty() || seconds < 0.4) << seconds;
     EXPECT_EQ(SlowOnes(&sim), slow);
     ExpectAllTrainingIsKept(sim);
@@ -291,7 +303,7 @@ TEST(Shares, TheRestTrainOnAfterEachDeathAndTheLastTwoHaveWholeShares) {
   EXPECT_EQ(sim.Audit(), "");
 }
 
-// Counts the requests of joiners that reach the slow machine.
+// Counts the pulls of joiners that reach the slow machine. Here no other pull sets `oldest_round`.
 class SlowDonations : public Observer {
  public:
   void OnStep(absl::Time /*now*/, uint32_t node, const Event& event,
@@ -305,6 +317,8 @@ class SlowDonations : public Observer {
   int count_ = 0;
 };
 
+// A joiner copies the weights from *donors*. Without `knows_shares` it is of an older release, so
+// all must return to whole shares.
 TEST(Shares, AJoinerHasFastDonorsAndAnOlderOneEndsTheShares) {
   for (const bool knows_shares : {true, false}) {
     SimOptions options = OneSlow(/*slower=*/10, /*replicas=*/5);
@@ -330,7 +344,8 @@ TEST(Shares, AJoinerHasFastDonorsAndAnOlderOneEndsTheShares) {
   }
 }
 
-// The slow machine would need 160 s to pass on its part of the initial weights.
+// The first `holders` trainers have the initial weights, and the others copy them and pass them on.
+// The slow machine sends at 2 Mbit/s, so it would need 160 s for the model.
 TEST(Shares, AStartDoesNotWaitForAMachineThatSendsSlowly) {
   for (const uint32_t holders : {1, 2, 4}) {
     SimOptions options =
@@ -346,6 +361,8 @@ TEST(Shares, AStartDoesNotWaitForAMachineThatSendsSlowly) {
   }
 }
 
+// After step 30 all replicas average their weights (a *consensus*), along a reduction tree or by
+// further gossip. The model has 2 MB, and the count of bytes includes the gossip round of step 30.
 TEST(Shares, AConsensusHasAllTrainingAndItsTreeMovesOneModelEachWayOverASlowLink) {
   for (const ConsensusWay way : {ConsensusWay::kTree, ConsensusWay::kGossip}) {
     SimOptions options = OneSlow(/*slower=*/10, /*replicas=*/7);
@@ -370,6 +387,7 @@ TEST(Shares, AConsensusHasAllTrainingAndItsTreeMovesOneModelEachWayOverASlowLink
   }
 }
 
+// Each round syncs only one of ten *fragments* of the model.
 TEST(Shares, EachSegmentOfEachFragmentHasItsTurn) {
   SimOptions options = OneSlow(/*slower=*/10, /*replicas=*/5);
   options.segments = 15;
@@ -401,6 +419,7 @@ TEST(Shares, EachSegmentOfEachFragmentHasItsTurn) {
     sim.RunFor(absl::Milliseconds(2));
     for (const auto& trainer : trainers) trainer->Poll(sim.elapsed());
   }
+  // 70 s have room for 1000 rounds of 70 ms. Replica k begins with the weights k, so the mean is 2.
   EXPECT_GT(trainers[0]->rounds(), 750U);
   for (const double weight : trainers[kSlow]->weights()) EXPECT_NEAR(weight, 2, 0.02);
 }

@@ -3,10 +3,12 @@
 // the fast local site for the whole run.
 //
 // In a gossip *round*, each replica publishes its weights, pulls its peers' weights and averages
-// (*mixes*) them. A *segment* is a slice of the model that travels as a unit. Machines tell their
-// site by a name. The *distance* is the replicas' mean squared distance from their average, and a
-// *consensus* makes their weights agree. A *founder* is a replica that is there when the run
-// begins, and a *joiner* comes later. A *donor* sends a joiner its weights.
+// (*mixes*) them. A *segment* is a slice of the model that travels as a unit. By default each step
+// has one round, in which a replica pulls each segment from one peer. The daemons are told the
+// names of their sites, and then bring one model into each site per round and peer.
+//
+// bytes_into_site(k) counts the bytes on the uplink of the site of node k. ArrivedShare(0, n) is
+// the fraction of the first n trainers' pulls that have arrived.
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 
@@ -51,7 +53,7 @@ SimOptions SitesOf(const std::vector<uint32_t>& sizes, uint32_t unnamed = 0,
   return options;
 }
 
-// The last machine has a daemon, and its trainer does not found the run.
+// Starts all daemons, and all trainers except the last machine's.
 void StartAllButTheLast(Simulator* sim) {
   sim->StartNodes();
   for (uint32_t k = 0; k + 1 < sim->trainers(); ++k) sim->trainer(k).Start();
@@ -76,7 +78,8 @@ uint64_t ModelBytes(const Simulator& sim) {
   return sim.options().segments * sim.options().segment_bytes;
 }
 
-// (1/n)·Σ‖xᵢ − x̄‖² after a round that all have mixed.
+// The *distance* (1/n)·Σ‖xᵢ − x̄‖² of the replicas from their mean, after a round that all have
+// mixed.
 double DistanceAfter(const Simulator& sim, Round round) {
   double sum = 0;
   for (uint32_t segment = 0; segment < sim.options().segments; ++segment) {
@@ -130,7 +133,8 @@ TEST(Sites, OverlapAndAsyncCrossOnceInARoundToo) {
   }
 }
 
-// A ring all-reduce sends 2(n - 1)/n models over the uplink.
+// A ring all-reduce sends 2(n - 1)/n models over the uplink. One model a round takes 0.53 of that
+// time. Without the names, about half of the 8 models that a site pulls cross its uplink.
 TEST(Sites, TwoSitesOfEightBeatARingAllReduceOnlyWithTheirNames) {
   for (const bool names_sites : {true, false}) {
     SimOptions options = SitesOf({8, 8}, /*unnamed=*/0, Mode::kLockstep, /*model_bytes=*/2e6);
@@ -160,6 +164,7 @@ TEST(Sites, AllWaitAsLongAsTheUplinkNeeds) {
     sim.RunFor(absl::Seconds(120));
     EXPECT_EQ(sim.Audit(), "");
     EXPECT_GT(sim.ledger().ArrivedShare(0, sim.trainers()), 0.99) << ModeName(mode);
+    // That is five rounds of 9 replicas with 60 segments.
     EXPECT_GT(sim.ledger().Count(Outcome::kArrived), 5U * 9 * 60) << ModeName(mode);
   }
 }
@@ -170,6 +175,7 @@ TEST(Sites, PullsAroundADeadMachineStillCrossOnce) {
   ASSERT_TRUE(RunToStep(&sim, 3));
   sim.node(6).Kill();
   ASSERT_TRUE(RunToStep(&sim, 30, /*trainers=*/6));
+  // In rounds 8 to 28, each segment of each survivor must be read exactly once.
   EXPECT_EQ(CheckOneReader(sim.ledger(), {0, 1, 2, 3, 4, 5}, Round{8}, Round{28}), "");
   EXPECT_LE(sim.network().bytes_into_site(0), 32 * ModelBytes(sim));
   EXPECT_EQ(sim.Audit(), "");
@@ -189,6 +195,8 @@ TEST(Sites, EveryDaemonShowsTheBytesThatHaveCrossed) {
     sum.from_other_sites += replica.info.site_traffic.from_other_sites;
     sum.to_other_sites += replica.info.site_traffic.to_other_sites;
   }
+  // At the start, two of the site's three replicas copy the first one's weights. In each round the
+  // three pull three models, of which one comes from outside.
   EXPECT_EQ(sum.from_own_site, (2 + 2 * 2) * ModelBytes(sim)) << "the start, and two rounds";
   EXPECT_EQ(sum.from_other_sites, sim.network().bytes_into_site(0));
   EXPECT_EQ(sum.to_other_sites, sim.network().bytes_out_of_site(0));
@@ -210,6 +218,7 @@ TEST(Sites, AllIgnoreThemInExactlyTheRoundsOfAReplicaThatCannotFollow) {
   StartAllButTheLast(&sim);
   EXPECT_LT(models_a_round(), 1.2);
   EXPECT_THAT(warnings.lines(), testing::IsEmpty());
+  // The joiner is of an older release, which cannot compute a schedule with sites.
   SimTrainer& old = JoinOnTheLast(&sim, /*knows_sites=*/false);
   ASSERT_TRUE(sim.RunUntil([&] { return old.steps() > 1; }, kLimit));
   EXPECT_GT(models_a_round(), 2);
@@ -240,7 +249,9 @@ TEST(Sites, OtherSchedulesSayThatTheyIgnoreThem) {
 
 // --- distance and consensus ---
 
-// Nothing trains. So after some rounds nearly all of the distance lies between the sites.
+// Nothing trains, and the replicas of the first site begin with equal weights. So after some rounds
+// nearly all of the distance lies between the sites. The pulls of round 8 measure the weights that
+// round 7 has left.
 TEST(Sites, TheEstimateOfTheDistanceCountsTheOtherSites) {
   for (const std::vector<uint32_t>& sizes : {std::vector<uint32_t>{8, 8}, {9, 5, 2}}) {
     SimOptions options = SitesOf(sizes);
@@ -265,7 +276,10 @@ TEST(Sites, TheEstimateOfTheDistanceCountsTheOtherSites) {
   }
 }
 
-// With one segment, most replicas see only their own site for many rounds.
+// A *consensus* makes the replicas' weights agree. With `together`, all call it after step 2 and
+// take the exact mean along a tree. Otherwise they call it 200 ms apart, and gossip until the
+// distance is below kEpsilon. With one segment, most replicas see only their own site for many
+// rounds.
 TEST(Sites, AConsensusEndsOnlyWhenAllSitesAreNear) {
   constexpr double kEpsilon = 1e-6;
   for (const Mode mode : {Mode::kLockstep, Mode::kOverlap, Mode::kAsync}) {
@@ -315,6 +329,7 @@ TEST(Sites, TheExactMeanWaitsForTheUplink) {
   sim.StartAll();
   ASSERT_TRUE(sim.RunToEnd(kLimit));
   EXPECT_TRUE(sim.trainer(0).has_agreed());
+  // The tree over 8 replicas has three levels, and the mean goes up and down again.
   EXPECT_EQ(sim.trainer(0).agreement_rounds(), 6U);
   EXPECT_LE(sim.network().bytes_into_site(0), 3.1 * ModelBytes(sim)) << "two rounds, and the mean";
 }
@@ -331,6 +346,8 @@ TEST(Sites, ReplicasThatWaitForAConsensusKeepToTheSitesWhileOneTrains) {
 
 // --- start and join ---
 
+// All copy the initial weights of trainer 0, which the first `holders` trainers already have. The
+// sites begin at nodes 0, 4 and 7, so with five holders the second site has the weights, too.
 TEST(Sites, TheFirstWeightsEnterEachSiteOnce) {
   for (const uint32_t holders : {1, 5}) {
     SimOptions options = SitesOf({4, 3, 5}, /*unnamed=*/2, Mode::kLockstep, /*model_bytes=*/20e6);
@@ -441,11 +458,14 @@ TEST(Sites, FragmentsCrossOnceForEachPeerAndAJoinerGetsDonorsOfItsSite) {
   };
   for (uint32_t k = 0; k < 6; ++k) add(k, /*joins=*/false);
   run_for(absl::Seconds(20));
+  // Each round syncs one *fragment* of the model with two peers, and ModelBytes is a fragment's
+  // size. Replica k begins with the weights k, so the mean of the six is 2.5.
   const double fragments = static_cast<double>(sim.network().bytes_into_site(0)) / ModelBytes(sim);
   EXPECT_NEAR(fragments, 2.0 * static_cast<double>(trainers[0]->rounds()), 2);
   for (const auto& trainer : trainers) {
     for (const double weight : trainer->weights()) EXPECT_NEAR(weight, 2.5, 0.05);
   }
+  // The *donor* is the replica that the joiner should ask for its state. It changes every 5 s.
   add(6, /*joins=*/true);
   run_for(absl::Seconds(16));
   EXPECT_EQ(donors, (std::set{trainers[4]->replica().low, trainers[5]->replica().low}));

@@ -33,6 +33,7 @@ struct WatchedJob {
     sim.RunFor(absl::Seconds(3));
     for (uint32_t k = 0; k < script.machines; ++k) {
       agents.emplace_back(&sim, k, k + 1, k, script);
+      // By the prefix "RANK-NAME/" a daemon finds the agent to which a replica belongs.
       const auto name = [k](sim::TrainerOptions* options) {
         options->name = absl::StrCat(k, "-host", k, "/0");
       };
@@ -49,6 +50,8 @@ struct WatchedJob {
 TEST(SimStalls, EveryDaemonNamesTheMachineThatHangs) {
   for (const uint64_t gathers_every : {0, 1, 5}) {
     for (const uint32_t hung : {0, 2}) {
+      // The others get stuck in an all-gather after every step or every fifth. With 0 there is
+      // none, and they get stuck in the barrier that keeps them within a few steps of the slowest.
       WatchedJob job({.gathers_every = gathers_every});
       job.agents[hung].is_over = true;  // it stays connected, but asks nothing more
       job.sim.RunFor(absl::Seconds(20));
@@ -61,6 +64,7 @@ TEST(SimStalls, EveryDaemonNamesTheMachineThatHangs) {
   }
 }
 
+// All evaluate for a minute after every 50th step. Machine 1 needs 5 s more, which is no stall.
 TEST(SimStalls, NobodyIsNamedWhileAllEvaluate) {
   WatchedJob job({.averages_every = 50, .evaluation_time = absl::Seconds(60)});
   job.agents[1].script.evaluation_time = absl::Seconds(65);

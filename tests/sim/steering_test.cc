@@ -1,9 +1,10 @@
 // Tests operators' commands in the simulator: checkpoint, stop, evict and undrain. Each must take
 // effect exactly once on every trainer, although calls between daemons are lost and repeated.
 //
-// A command becomes an *order* that the daemons pass on to each other. To *evict* a machine bars it
-// until it is *admitted* again. A *drain* makes a daemon's trainers leave their runs, and an
-// *undrain* lets them return. A *launch* is one start of `weightmesh run`.
+// A command becomes an *order* that the daemons pass on to each other. mesh.Ask(node, action, name)
+// gives a command to that node's daemon, and returns the answer, which takes at most 10 s. Call and
+// Await are its two halves. `name` is that of a run, or that of a machine's replica or address. The
+// trainer on node k is named "replica k", and mesh.trainers() keeps those that have ended.
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 
@@ -37,6 +38,7 @@ void Train(SteeredMesh* mesh, uint32_t count, uint64_t step = 0) {
   }));
 }
 
+// The outcome of a checkpoint or a stop for each replica.
 std::vector<SaveState> States(const absl::StatusOr<SteerResult>& result) {
   EXPECT_TRUE(result.ok()) << result.status();
   std::vector<SaveState> states;
@@ -45,6 +47,7 @@ std::vector<SaveState> States(const absl::StatusOr<SteerResult>& result) {
   return states;
 }
 
+// Why a command was refused or is incomplete on its machine. Empty if it has succeeded.
 std::string Problem(const absl::StatusOr<SteerResult>& result) {
   return result.ok() ? result->nodes.at(0).problem : result.status().ToString();
 }
@@ -57,9 +60,11 @@ TEST(Steering, EachCheckpointIsWrittenOnceThoughCallsAreLostAndRepeated) {
   for (uint64_t seed = 1; seed <= 6; ++seed) {
     SteeredMesh mesh(seed, /*nodes=*/6);
     Train(&mesh, 5);
+    // 5 % of the daemons' calls and answers are lost. They are delayed by up to 50 ms, and a fifth
+    // of the calls arrive twice.
     mesh.sim().Lose(0, 0.05);
     mesh.sim().Disorder(absl::Milliseconds(50), 0.2);
-    for (const uint32_t node : {5, 2}) {  // the first one has no trainer
+    for (const uint32_t node : {5, 2}) {  // node 5 has no trainer
       const uint64_t before = mesh.trainers()[0]->model().step;
       const absl::StatusOr<SteerResult> result = mesh.Ask(node, SteerAction::kCheckpoint);
       ASSERT_THAT(States(result), AllOf(SizeIs(5), Each(kSaved))) << "seed " << seed;
@@ -96,6 +101,9 @@ TEST(Steering, AStopCanBeRepeatedAndSparesTheRunThatResumes) {
   }
 }
 
+// A stop `at_next_save` waits for the script's own next checkpoint, which here never comes. The
+// plain stop of the first run must not end that wait, but a new one must. `resume_step` is the step
+// of the script's last own checkpoint, if the trainer's saves hold only weights.
 TEST(Steering, OnlyALaterPlainStopOverridesOneAtTheNextSave) {
   for (uint64_t seed = 1; seed <= 4; ++seed) {
     SCOPED_TRACE(seed);
@@ -117,7 +125,9 @@ TEST(Steering, OnlyALaterPlainStopOverridesOneAtTheNextSave) {
   }
 }
 
-// The third machine starts after ordinary orders would have expired, and has no trainer.
+// An ordinary order is passed on for 10 minutes, and kept for an hour. The script saves only after
+// 63 minutes. The third machine starts after 61, has no trainer, and must still learn of the stop.
+// SetLaunch makes a daemon act as one that `weightmesh run` has started.
 TEST(Steering, AStopAtTheNextSaveHoldsUntilThatSave) {
   SteeredMesh mesh(/*seed=*/1, /*nodes=*/0, /*spare=*/3);
   const auto launch = [&mesh](uint32_t node) {
@@ -200,6 +210,7 @@ TEST(Steering, ADaemonOfAnEarlierReleaseIsNamed) {
   for (const SteerAction action :
        {SteerAction::kStop, SteerAction::kEvict, SteerAction::kUndrain}) {
     SyncMessage old = mesh.sim().node(1).core().MakeSync();
+    // The status message of an earlier release lacks this record.
     old.steering = {};
     mesh.sim().node(0).Post(absl::ZeroDuration(), SyncReceived{old});
     EXPECT_THAT(Problem(mesh.Ask(0, action, action == SteerAction::kStop ? "" : "replica 1")),
@@ -207,6 +218,7 @@ TEST(Steering, ADaemonOfAnEarlierReleaseIsNamed) {
   }
 }
 
+// The shards of the run "gpt" are runs with the names "gpt#0" and "gpt#1".
 TEST(Steering, TheShardsOfARunAreSteeredTogetherAndOtherRunsAreNot) {
   SteeredMesh mesh(/*seed=*/1, /*nodes=*/2);
   for (const char* run_id : {"gpt#0", "gpt#1", "gpt2"})
@@ -228,6 +240,7 @@ TEST(Steering, CallsWaitForALimitedTimeAndAreLimitedInNumber) {
   EXPECT_TRUE(mesh.Run(absl::Minutes(1), [&] { return mesh.trainers()[1]->saves == 1; }));
 }
 
+// Drain with `ends` is what SIGTERM does. Node 0 gets it while its stop still waits for trainer 1.
 TEST(Steering, ADaemonThatEndsAnswersItsStopFirst) {
   SteeredMesh mesh(/*seed=*/1, /*nodes=*/2);
   Train(&mesh, 2);
@@ -239,6 +252,7 @@ TEST(Steering, ADaemonThatEndsAnswersItsStopFirst) {
   EXPECT_TRUE(mesh.Run(kActionTime, [&] { return !mesh.sim().node(0).process().is_up(); }));
 }
 
+// To *evict* a machine makes its trainers leave, and bars it until it is *admitted* again.
 TEST(Steering, AnEvictedDaemonStaysOutAlsoAfterARestartUntilItIsAdmitted) {
   SteeredMesh mesh(/*seed=*/1, /*nodes=*/4);
   Train(&mesh, 4);
@@ -260,6 +274,7 @@ TEST(Steering, AnEvictedDaemonStaysOutAlsoAfterARestartUntilItIsAdmitted) {
   EXPECT_FALSE(mesh.Shown(1, 3).is_evicted);
 }
 
+// A *launch* is one start of `weightmesh run`. Node 2 is a new daemon on the evicted machine 7.
 TEST(Steering, AnEvictedMachineIsKnownByItsLaunchAndDoesNotFinishTheJob) {
   SteeredMesh mesh(/*seed=*/1, /*nodes=*/0, /*spare=*/3);
   const auto launch = [&mesh](uint32_t node, const Launch& given) {
@@ -297,6 +312,7 @@ TEST(Steering, AMachineThatIsCutOffIsEvictedWhenItComesBack) {
   EXPECT_EQ(mesh.trainers()[0]->replicas(), 2U);
 }
 
+// A *drain* makes a daemon's trainers leave their runs, and an *undrain* lets them return.
 TEST(Steering, AnUndrainReachesItsDaemonAndSparesALaterDrain) {
   SteeredMesh mesh(/*seed=*/1, /*nodes=*/3);
   Train(&mesh, 3);

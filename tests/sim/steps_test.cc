@@ -2,10 +2,12 @@
 // kills, restarts, partitions and pauses.
 //
 // The simulator runs the daemons' real decision logic on one thread, in virtual time. A *founder*
-// is a replica that is there when the run begins, and a *joiner* comes later. A *lineage*
-// identifies the weights that descend from one initial model. To *mix* is to average with a peer's
-// weights. A replica is *apart* while it is cut off from most of its run. A model's `origin` is its
-// initial value, which shows if different lineages were ever averaged.
+// is a replica that is there when the run begins, and a *joiner* comes later. To *mix* is to
+// average with a peer's weights. A *lineage* identifies the weights that descend from one initial
+// model.
+//
+// A model is two numbers, which are mixed like weights. `origin` is its initial value, which shows
+// whose weights it descends from. Each step adds 1 to `training`.
 #include <gtest/gtest.h>
 
 #include <algorithm>
@@ -29,7 +31,8 @@ namespace {
 constexpr absl::Duration kPollTime = absl::Milliseconds(40);
 constexpr absl::Duration kStepTime = absl::Milliseconds(120);
 
-// One daemon and one trainer on each machine.
+// One daemon and one trainer on each machine. The run begins once `replicas_min` trainers are
+// there.
 class Machines {
  public:
   Machines(uint64_t seed, uint32_t count, uint32_t replicas_min, uint32_t spares = 0)
@@ -49,6 +52,7 @@ class Machines {
   StepTrainer& trainer(uint32_t k) { return *trainers_[k]; }
   // The highest step at which two replicas have mixed.
   uint64_t run_step() const { return run_step_; }
+  // Empty, unless the run's step has gone back or two lineages were averaged.
   const std::string& fault() const { return fault_; }
 
   // Without a checkpoint the trainer has initial weights of its own.
@@ -142,6 +146,7 @@ TEST(Steps, TheFounderWithTheNewestCheckpointWins) {
     ASSERT_TRUE(machines.Reunite(absl::Seconds(5)));
     for (uint32_t k = 0; k < 3; ++k) {
       EXPECT_EQ(machines.trainer(k).model().origin, 1024);
+      // Reunite returns at the first mix, one step after the checkpoint.
       EXPECT_EQ(machines.trainer(k).model().step, 301U);
     }
   }
@@ -156,6 +161,9 @@ TEST(Steps, AJoinerWithANewerCheckpointBringsItsWeights) {
   for (uint32_t k = 0; k < 3; ++k) EXPECT_GE(machines.trainer(k).model().training, 1000);
 }
 
+// `outside_steps` marks a checkpoint's steps as taken in another run. Its trainer joins a running
+// run, or founds one beside a checkpoint of this run, or founds one beside fresh weights (k / 3).
+// Its weights must win only in the last case. Each machine plays that trainer once (k % 3).
 TEST(Steps, ACheckpointOfAnotherRunBeginsARunAndReplacesNone) {
   const StepModel foreign = {.step = 1000, .origin = 1024, .training = 1000, .outside_steps = 1000};
   const StepModel own = {.step = 200, .origin = 512, .training = 200};
@@ -174,6 +182,8 @@ TEST(Steps, ACheckpointOfAnotherRunBeginsARunAndReplacesNone) {
   }
 }
 
+// A replica is *apart* while its model does not count as the run's, because it is cut off from most
+// replicas or has missed their training.
 TEST(Steps, OnlyAPartWithLessThanHalfIsApart) {
   for (uint64_t seed = 1; seed <= 20; ++seed) {
     const auto count = static_cast<uint32_t>(2 + seed % 5);
@@ -197,6 +207,8 @@ TEST(Steps, OnlyAPartWithLessThanHalfIsApart) {
   }
 }
 
+// A daemon reports the end of its trainer, unless it dies too. Unreported losses within a minute
+// count as one partition, so these come 80 s apart.
 TEST(Steps, ARunThatShrinksStaysTheRun) {
   for (const bool ends_are_reported : {true, false}) {
     Machines machines(/*seed=*/1, /*count=*/5, /*replicas_min=*/5);
@@ -229,6 +241,7 @@ TEST(Steps, AReplicaWhosePartnerEndsDuringItsReturnIsApart) {
   machines.Run(absl::Seconds(5));
   StepTrainer& late = machines.trainer(0);
   late.PauseUntil(absl::Seconds(25));
+  // The lineage is 0 once the late replica has left the run in order to join it again.
   ASSERT_TRUE(machines.Run(absl::Minutes(1), [&] { return late.lineage() == 0; }));
   machines.trainer(1).Kill();
   ASSERT_TRUE(machines.Run(absl::Minutes(1), [&] { return late.replicas() == 1; }));
@@ -253,6 +266,7 @@ TEST(Steps, TrainersFoundTheRunAgainSoonAfterAllDaemonsHaveRestarted) {
 
 TEST(Steps, AFastLonerTakesTheWeightsOfThoseThatTrainedOnTogether) {
   Machines machines(/*seed=*/1, /*count=*/3, /*replicas_min=*/3);
+  // Alone, this trainer steps three times as fast as the others.
   machines.StartTrainer(0, {}, kPollTime);
   for (uint32_t k = 1; k < 3; ++k) machines.StartTrainer(k);
   machines.Run(absl::Seconds(5));
@@ -293,17 +307,18 @@ TEST(Steps, ANewMachineTakesTheNameOfOneThatHasVanished) {
 }
 
 // Injects one random fault or repair. The last trainer with the run's weights is never killed.
+// `disks` holds each machine's last checkpoint.
 void Disturb(Machines* machines, CounterRng* rng, std::vector<StepModel>* disks) {
   Simulator& sim = machines->sim();
   const auto below = [rng](uint32_t bound) { return static_cast<uint32_t>(rng->Unit() * bound); };
   const uint32_t k = below(machines->size());
   const bool is_needed = machines->HighestStep(k) < machines->run_step();
   switch (below(8)) {
-    case 0:
+    case 0:  // a trainer dies
       if (machines->Lives(k) && !is_needed) machines->trainer(k).Kill();
       break;
     case 1:
-    case 2:
+    case 2:  // a trainer saves, or a dead one restarts
       if (machines->Lives(k)) {
         (*disks)[k] = machines->trainer(k).model();
       } else {
@@ -311,23 +326,23 @@ void Disturb(Machines* machines, CounterRng* rng, std::vector<StepModel>* disks)
       }
       break;
     case 3:
-    case 4:
+    case 4:  // a daemon dies or restarts
       if (!sim.node(k).process().is_up() && below(3) == 0) sim.node(k).LoseDisk();
       sim.node(k).process().is_up() ? sim.node(k).Kill() : sim.node(k).Start();
       break;
-    case 5:
+    case 5:  // all daemons die, and most restart
       for (uint32_t node = 0; node < machines->size(); ++node) {
         if (sim.node(node).process().is_up()) sim.node(node).Kill();
         if (below(4) == 0) sim.node(node).LoseDisk();
         if (below(4) != 0) sim.node(node).Start();
       }
       break;
-    case 6:
+    case 6:  // a new partition, or none
       sim.Part([side = below(2) * below(1U << machines->size())](uint32_t a, uint32_t b) {
         return (side >> a & 1) != (side >> b & 1);
       });
       break;
-    default:
+    default:  // a trainer pauses
       if (machines->Lives(k))
         machines->trainer(k).PauseUntil(sim.elapsed() + absl::Seconds(below(6)));
   }

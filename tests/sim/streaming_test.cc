@@ -3,8 +3,7 @@
 //
 // A *round* is one exchange with some peers, and the trainer computes for one *stride* meanwhile. A
 // *cycle* is one round for each fragment, and a fragment travels in *segments*. The *schedule*
-// picks each round's peers. The *donor* is the replica that sends its state to a *joiner*, a
-// replica that enters a running job.
+// picks each round's peers.
 #include <gtest/gtest.h>
 
 #include <algorithm>
@@ -104,6 +103,7 @@ TEST(Streaming, TheLinkWorksWhileTheTrainersCompute) {
   EXPECT_LT(run.sim().elapsed() - begun, 20 * kStride * 1.03);
   for (uint32_t k = 0; k < kReplicas; ++k) {
     EXPECT_EQ(run.trainer(k).arrived(), run.trainer(k).rounds() * 2 * kSegments);
+    // `busy_time` is how long a round's pulls were in flight: about 0.1 s for each peer.
     EXPECT_GT(run.trainer(k).page().busy_time, absl::Milliseconds(190));
     EXPECT_LT(run.trainer(k).page().busy_time, kStride);
   }
@@ -119,7 +119,9 @@ TEST(Streaming, ARoundMayTakeFewerPeersThanTheRunHas) {
   }
 }
 
-// The exponential graph of four replicas has two hops, and the number of fragments is even.
+// The mean of the weights 0 to 3 is 1.5. Among four replicas, the exponential schedule alternates
+// between the neighbours at distance 1 and 2. The number of fragments is even, so a fragment must
+// not get the same distance in every cycle.
 TEST(Streaming, EveryFragmentReachesTheMeanInEverySchedule) {
   for (const ScheduleKind schedule :
        {ScheduleKind::kHashCycle, ScheduleKind::kDerangement, ScheduleKind::kExponential}) {
@@ -133,7 +135,8 @@ TEST(Streaming, EveryFragmentReachesTheMeanInEverySchedule) {
   }
 }
 
-// The others wait for one deadline, and then go on.
+// The others wait for one deadline, and then go on without trainer 0. If it misses two cycles (20
+// rounds), its weights are too old to mix, and its daemon cuts it off so that it joins again.
 TEST(Streaming, OnlyAPauseOfTwoCyclesIsAStandstill) {
   for (const int missed : {17, 40}) {
     StreamingRun run(/*peers=*/1);
@@ -146,6 +149,8 @@ TEST(Streaming, OnlyAPauseOfTwoCyclesIsAStandstill) {
   }
 }
 
+// The daemon names a *donor*, the replica that a joiner should ask for its state. It names another
+// one every 5 s, so 16 s show all three survivors.
 TEST(Streaming, AReplicaThatJoinsGetsLivingDonorsInTurnAndCanInviteOne) {
   StreamingRun run(/*peers=*/1);
   ASSERT_TRUE(run.RunTo(3));
@@ -163,6 +168,8 @@ TEST(Streaming, AReplicaThatJoinsGetsLivingDonorsInTurnAndCanInviteOne) {
   EXPECT_EQ(donors, (std::set{run.trainer(0).replica().low, run.trainer(1).replica().low,
                               run.trainer(2).replica().low}));
 
+  // The joiner asks replica 1 for its weights by founding a side run for the two of them. That
+  // run's seed must appear at replica 1 alone, as an invitation to send weights and no other state.
   AttachRequested side = run.Request(kReplicas);
   side.run_id = "side";
   RunConfig& config = side.founding.config = {};

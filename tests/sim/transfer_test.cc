@@ -26,7 +26,8 @@ struct Transfer {
     sim.StartNodes();
     sim.RunFor(absl::Seconds(3));
   }
-  // Member k enters the transfer. The names count down: of two, members[0] is "member 2".
+  // Member k enters the transfer, with a buffer of `slots` chunks. `rank` is its priority. The
+  // names count down: of two, members[0] is "member 2".
   void Begin(size_t k, uint32_t slots = transfer::kWindowSlots) {
     members[k].Begin({.run_id = "run",
                       .replica_name = absl::StrCat("member ", members.size() - k),
@@ -77,6 +78,7 @@ TEST(SimTransfer, AllGetTheBytesInAboutTheTimeOfOneLink) {
   }
 }
 
+// As soon as any member has ended, all ten receivers must have the whole part.
 TEST(SimTransfer, TheHeadOfAChainEndsWithItsTail) {
   Transfer transfer(OptionsOf({.replicas = 12}));
   transfer.BeginAll(kBytes / 10, {0, 1});
@@ -96,10 +98,13 @@ TEST(SimTransfer, APartEntersASiteOnceAndNotIfAReplicaThereHoldsIt) {
   transfer.BeginAll(kBytes / 10, {0, 5});
   transfer.Finish();
   transfer.ExpectSuccess();
+  // Nodes 0, 1 and 2 stand for the sites a, b and c. Only b has no holder, so only it gets the part
+  // from outside. The ratio counts copies of the part.
   for (uint32_t site = 0; site < 3; ++site) {
     EXPECT_NEAR(10.0 * static_cast<double>(transfer.sim.network().bytes_into_site(site)) / kBytes,
                 site == 1 ? 1 : 0, 0.05);
   }
+  // The holder at site c has sent the part once.
   EXPECT_EQ(transfer.members[5].bytes_read(), kBytes / 10);
 }
 
@@ -114,6 +119,7 @@ TEST(SimTransfer, ItResumesAfterALinkWasDownHalfway) {
     transfer.sim.Part(nullptr);
     transfer.Finish();
     transfer.ExpectSuccess();
+    // At most 5 % may be sent twice.
     EXPECT_LT(transfer.sim.network().bytes_sent(), kBytes + kBytes / 20);
   }
 }
@@ -131,6 +137,7 @@ TEST(SimTransfer, AReaderNamesASourceThatDiesOrHangs) {
     SimFaults no_data;
     no_data.fail.rate = 1;
     if (fault == kAllDataFails) transfer.sim.Inject(no_data);
+    // A daemon reports its trainer's death at once. The other faults show only by a timeout.
     EXPECT_LT(transfer.Finish(), absl::Seconds(fault == kTrainerDies ? 1 : 40));
     EXPECT_THAT(transfer.members[1].end().value().message, HasSubstr("replica member 2 has left"));
   }
@@ -148,6 +155,7 @@ TEST(SimTransfer, RandomPartsArriveThroughAllFaults) {
     for (uint32_t k = 0; k < options.nodes; ++k)
       options.sites.push_back(absl::StrCat(rng.Below(2)));
     Transfer transfer(options);
+    // Each kind of fault hits 5 % of the operations, but only 0.2 % stall halfway (`stop`).
     const Fault often{0.05};
     transfer.sim.Inject({.delay = often,
                          .duplicate = often,
@@ -157,6 +165,8 @@ TEST(SimTransfer, RandomPartsArriveThroughAllFaults) {
                          .tear = often,
                          .stop = {0.002}});
     transfer.sim.Disorder(absl::Milliseconds(20), 0.1);
+    // These are the winner's parts. Each other member differs in about half of them, and may
+    // decline one.
     Parts won(1 + rng.Below(6));
     for (auto& part : won) part = {rng.Below(3) * rng.Below(500'000), rng.Next()};
     const size_t count = 2 + rng.Below(6);

@@ -29,7 +29,8 @@ struct CallScript {
   absl::Duration validation;                         // the pause before each call at a stop
   absl::Duration writing;                            // the pause after that call
   absl::Duration period = absl::InfiniteDuration();  // between timed calls
-  // A joiner still visits the stops that the run has passed.
+  // After a join, the script begins with its first epoch, and calls at the stops that the run has
+  // already passed.
   bool keeps_past_stops = false;
   // The script tells the library no stop. It counts `epoch` iterations before each call by itself,
   // also after a join.

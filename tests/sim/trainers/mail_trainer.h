@@ -45,6 +45,7 @@ class MailTrainer {
 
  private:
   static constexpr absl::Duration kDelay = absl::Microseconds(50);
+  // How many datagrams to one peer may await kSent.
   static constexpr uint32_t kDatagramsOfPeer = 3;
   using Kind = mail::Note::Kind;
 
@@ -70,6 +71,7 @@ class MailTrainer {
     const uint32_t slot = free_slots_.back();
     free_slots_.pop_back();
     ++unsent_[peer];
+    // Each slot sends another size, so that the receiver notices a mix-up of two datagrams.
     window_->window[slot].blocks = DatagramOf(self_, peer, datagram_bytes_ - slot);
     Post({peer, Kind::kSend, slot, datagram_bytes_ - slot});
   }

@@ -48,6 +48,7 @@ class StepTrainer : public AttachedTrainer {
   // The id that all weights which descend from one initial model share, or 0 outside a run.
   uint64_t lineage() const { return arena_ == nullptr ? 0 : arena_->page.heard.lineage; }
   uint32_t replicas() const { return arena_ == nullptr ? 0 : arena_->page.view_replicas; }
+  // Whether its model does not count as the run's, as on the smaller side of a partition.
   bool is_apart() const { return arena_ == nullptr || arena_->page.is_apart; }
 
   // The daemon's callbacks, from AttachedTrainer.

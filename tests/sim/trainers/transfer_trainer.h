@@ -28,6 +28,7 @@ class TransferTrainer {
   TransferTrainer(Simulator* sim, uint32_t node, Parts own, Parts winner)
       : sim_(sim), node_(sim->node(node)), own_(std::move(own)), winner_(std::move(winner)) {}
 
+  // Declines that part, even if it differs from the winner's. Parts are numbered from 1.
   void Ignore(uint32_t part) { differences_.ignored.push_back(part); }
   void Begin(transfer::Request request, uint32_t slots = transfer::kWindowSlots) {
     request.parts = own_.size();
@@ -45,6 +46,7 @@ class TransferTrainer {
   const std::optional<EndTransfer>& end() const { return end_; }
   bool has_succeeded() const { return end_.has_value() && end_->code == attach::ReplyCode::kOk; }
   bool is_over() const { return window_->freed || !node_.process().is_up(); }
+  // The bytes of parts that it has sent, and those that it has received.
   uint64_t bytes_read() const { return bytes_read_; }
   uint64_t bytes_taken() const { return bytes_taken_; }
 
@@ -81,6 +83,8 @@ class TransferTrainer {
 
   void SendOrReceiveChunk(const transfer::Task& task) {
     SimArena::InboxBuffer& slot = window_->window.at(task.slot);
+    // `arrival` numbers the received chunks from 1. With 0, the task is to write a chunk for
+    // sending.
     const bool is_arrival = task.arrival != 0;
     if (!is_arrival) slot = {ChunkOf(own_, task)};
     if (is_arrival && (slot.damaged || task.arrival != arrivals_ + 1)) {

@@ -54,14 +54,16 @@ struct GlobalWorld {
     double downlink_free_at = 0;
     double uplink_rate = INFINITY;
     double uplink_free_at = 0;
+    // The delay per message that its daemon reports under overload. It does not delay any datagram.
     uint32_t backlog_ms = 0;
     double membership_at = 0;                             // when it next learns the membership
     uint32_t tickets = 0;                                 // numbers the datagrams that it sends
     std::multimap<double, std::function<void()>> events;  // by their time, in seconds
   };
 
-  // Starts `count` replicas, which are assigned to the sites in `places` in turn. The model has one
-  // or two `tensors`, and is split into segments for at least `owners` replicas.
+  // Starts `count` replicas, whose ids begin at 1 and whose weights are all 1. They take the sites
+  // in `places` in turn, where 0 means no site. The model has one or two `tensors`, and is split
+  // into segments for at least `owners` replicas.
   GlobalWorld(uint32_t count, uint64_t seed, uint64_t parameters = 4096,
               std::vector<uint64_t> places = {0}, uint32_t tensors = 1, uint32_t owners = 0)
       : layout(std::vector<TensorShape>(tensors, {parameters / tensors}), std::max(count, owners)),
@@ -78,6 +80,8 @@ struct GlobalWorld {
     return std::next(replicas.begin(), static_cast<int>(random() % replicas.size()))->first;
   }
 
+  // Adds a replica that either fetches the model from the others, or starts it from its own
+  // weights.
   void Add(bool joins) {
     ++last_id;
     Replica& added = replicas.try_emplace(last_id, &layout, last_id, &coder).first->second;
@@ -109,6 +113,7 @@ struct GlobalWorld {
     RunFor(2);
     trains = true;
   }
+  // Tells the replica which replicas are on its side, as its daemon would.
   void ShowMembership(Replica* to) {
     std::vector<mail::Member> members;
     for (const auto& [id, other] : replicas) {
@@ -140,6 +145,7 @@ struct GlobalWorld {
     }
   }
 
+  // Computes the outer steps and the sites' sums that are due, and records the outer steps.
   void Reduce(Protocol& protocol) {
     while (std::optional<Reduction> reduction = protocol.TakeReduction()) {
       reduction->Compute(&scratch);
@@ -177,6 +183,8 @@ struct GlobalWorld {
       }
     }
     Reduce(protocol);
+    // Up to three datagrams may be in flight to each peer. A datagram normally takes up to one tick
+    // longer than its links need, and a delayed one up to 3 s.
     while (const auto datagram = protocol.TakeDatagram(
                ++replica.tickets, {3, [this](auto) { return datagram_bytes; }})) {
       const double arrival = PassLinks(replica, datagram->first, datagram->second) + replica.delay +
@@ -203,6 +211,7 @@ struct GlobalWorld {
     return std::max(down, up);
   }
 
+  // Serializes the datagram, and lets it arrive unless its sender is then dead or cut off.
   void Carry(PeerId from, PeerId to, const Datagram& datagram, double arrival) {
     if (!replicas.contains(to)) return;
     Replica& reader = replicas.at(to);
@@ -221,6 +230,7 @@ struct GlobalWorld {
     });
   }
 
+  // Lets a joiner begin to train once it has all segments.
   void TryToEnter(Replica& replica) {
     if (replica.protocol.join_progress().Awaited() != 0) return;
     (void)replica.updater.TakeGlobal(replica.weights(), step, UnlockedOf(replica));
@@ -306,6 +316,7 @@ struct GlobalWorld {
   const std::vector<uint64_t> sites;  // the replicas take them in turn
   size_t datagram_bytes = 4096;
   double uplink_delay = 0;  // seconds added to each datagram between sites
+  // Counts the messages between sites that carry values: updates, outer steps and copies.
   uint64_t codes_between_sites = 0;
   std::map<uint32_t, uint64_t> copies;  // counts the copies of segments sent, by bits per weight
   // A joiner's downlink rate; 0: it copies the exact model at once.
@@ -332,6 +343,7 @@ struct GlobalWorld {
   };
   // A hook for tests. It runs after Updater::Advance, and with `interleaves` also within it.
   std::function<void(PeerId)> advanced = [](PeerId) {};
+  // The warnings of each replica, and how often a replica has discarded its weights as faulty.
   std::set<std::pair<PeerId, SyncProblem>> problems;
   uint64_t anomalies = 0;
   struct Step {

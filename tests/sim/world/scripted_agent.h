@@ -93,9 +93,9 @@ class ScriptedAgent {
 
   Script script;
   MemberPosition position;
-  std::vector<uint32_t> present;
+  std::vector<uint32_t> present;  // the node ranks that train, as of the last answer
   uint64_t step = 0;
-  std::map<Key, Values> results;
+  std::map<Key, Values> results;      // of each gather and average, by node rank
   std::vector<Key> averages;          // in their order
   std::vector<absl::Duration> waits;  // how long each collective of Gather took
   std::vector<std::string> notices;
@@ -113,6 +113,7 @@ class ScriptedAgent {
   void Begin() {
     SendRequest({RequestType::kBegin}, script.is_joinable ? "memo" : "", [this] { Step(); });
   }
+  // A late machine gets its step from the daemon, and `count_` from another agent's value.
   void Join() {
     SendRequest({RequestType::kJoin}, "", [this] {
       step = last.key.step;
@@ -137,6 +138,7 @@ class ScriptedAgent {
     if (!IsDue(script.barriers_every)) return train();
     SendRequest({RequestType::kBarrier, {count_}}, "", train);
   }
+  // Asks for an average if one is due, unless this agent has already served it for another machine.
   void Evaluate() {
     const Key key{count_, Purpose::kAverage, step};
     const bool wants_average = IsDue(script.averages_every) || step == script.steps;
@@ -181,6 +183,7 @@ class ScriptedAgent {
     last = answer;
     position = answer.position;
     present = answer.present;
+    // This covers kRefused and kExcluded.
     if (answer.type >= AnswerType::kRefused) return Kill();
     if (std::exchange(is_entering_, false)) {
       return open_requests_.empty() ? std::exchange(then_, nullptr)()
@@ -204,7 +207,7 @@ class ScriptedAgent {
   sim::Simulator& sim_;
   sim::SimNode& node_;
   AttachId attach_{};
-  uint64_t count_ = 0;
+  uint64_t count_ = 0;  // the Key::count of the script's next gather
   bool is_entering_ = false;
   Then then_;  // what to do after the entry or a sleep
   // A stack: an interrupting gather lies on top of the interrupted request.

@@ -1,6 +1,6 @@
 // SteeredMesh: a simulator fixture for an operator's actions on a run, such as save, stop and drain
 // (to *steer* it). The simulator runs the daemons' real decision logic on one thread, in virtual
-// time. Each daemon can have one SteeredTrainer, and the test plays the operator through Call and
+// time. The test starts SteeredTrainers on the daemons, and plays the operator through Call and
 // Ask.
 #pragma once
 
@@ -109,7 +109,8 @@ class SteeredMesh final : private Observer {
     return false;
   }
 
-  // Sends an action to the daemon `node`. Returns the number of the call, for Await.
+  // Sends an action to the daemon `node`. `name` is that of a run or a machine. After `wait`, the
+  // daemon answers with what has happened so far. Returns the number of the call, for Await.
   uint64_t Call(uint32_t node, SteerAction action, std::string name = "",
                 absl::Duration wait = absl::Seconds(10), bool at_next_save = false) {
     sim_.node(node).Post(absl::ZeroDuration(),
