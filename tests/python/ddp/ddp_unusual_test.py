@@ -26,7 +26,7 @@ class Unusual(DdpTest):
         names = ["updates_by_hand", "restores_on_one_machine", "broadcasts_its_weights"]
         names += "keeps_tensors_of_its_own", "writes_one_file_everywhere"
         names += "swaps_float64_everywhere", "restores_a_part_of_an_old_backup"
-        names += ["edits_an_old_backup"]
+        names += "edits_an_old_backup", "swaps_everywhere_after_weight_noise"
         if HAS_DISTRIBUTED_CHECKPOINT:
             names.append("saves_each_ranks_position")
         # Keeps only the first entry of PYTHONPATH, the folder that installs the hooks.
@@ -71,8 +71,10 @@ class Unusual(DdpTest):
             self.assertRegex(launch.errors(), rf"the save at unusual_scripts.py:\d+ .*{reason}")
 
     def test_an_average_that_all_ranks_miss_is_reported_although_the_step_has_had_one(self):
-        launch = self.ddp("--local=2", UNUSUAL, "saves_unrelated_swaps")
-        self.assert_ends(launch, 0, "instead of the average, because rank 1 has swapped")
+        for name in "saves_unrelated_swaps", "saves_swaps_in_turn":
+            with self.subTest(name):
+                launch = self.ddp("--local=2", UNUSUAL, name)
+                self.assert_ends(launch, 0, "instead of the average, because rank 1 has swapped")
 
     def test_uneven_inputs_without_join_run_with_a_warning(self):
         self.assert_ends(self.ddp("--local=2", UNUSUAL, "has_uneven_inputs"), 0, "10 and 13 steps")

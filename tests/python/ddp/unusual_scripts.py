@@ -99,6 +99,27 @@ def swaps_float64_everywhere():
     weight.data = live
 
 
+def swaps_everywhere_after_weight_noise():
+    """Rank 0 is still within its last step when the others ask for the mean of their swaps.
+
+    The noise moves each sync behind the update, where rank 0 has yet to swap.
+    """
+    net = Counter()
+    model, optimizer = DistributedDataParallel(net), torch.optim.SGD(net.parameters(), 1)
+    for step in range(3):
+        clean = net.weight.detach().clone()
+        net.weight.data.add_(0.01)
+        model(RANK).backward()
+        net.weight.data.copy_(clean)
+        if (RANK, step) == (0, 2):
+            time.sleep(1)  # a slow machine
+        optimizer.step()
+    live, net.weight.data = net.weight.data, torch.full_like(net.weight, 500 + RANK)
+    model.eval()
+    torch.testing.assert_close(net.weight.data, torch.full([SIZE], 500 + (SIZE - 1) / 2))
+    net.weight.data = live
+
+
 def restores_a_part_of_an_old_backup():
     """Restores one of two parameters from before an average. The next step must redo it."""
     net = Counter()
@@ -175,6 +196,18 @@ def saves_unrelated_swaps():
     live, weight.data = weight.data, torch.full_like(weight, 100.0 ** (RANK + 1))
     torch.save(weight, f"swapped{RANK}.pt")
     weight.data = live
+
+
+def saves_swaps_in_turn():
+    """After an average, all ranks save swapped weights at one line, but never at the same time."""
+    model = trained_counter().eval()
+    weight = model.module.weight
+    for turn in range(SIZE):
+        if turn == RANK:
+            live, weight.data = weight.data, torch.full_like(weight, 50 + RANK)
+            torch.save(weight, f"swapped{RANK}.pt")
+            weight.data = live
+        dist.barrier()
 
 
 def saves_an_early_copy():

@@ -159,7 +159,7 @@ class TrainingRun:
             self.averager.on_jump()
             self.averager.voter.broadcast_buffers()
         # A framework has passed the barrier at the start of this step.
-        if self._loop.is_framework or self._pass_step_barrier():
+        if self._loop.is_framework or self._pass_step_barrier(is_within_step=True):
             self._sync()
 
     def _any_local_rank(self, *flags: bool) -> list[bool]:
@@ -169,17 +169,23 @@ class TrainingRun:
         reply = self._agent.request(Op.LOCAL_STEP, value=bytes(flags))
         return list(map(any, zip(*self._agent.values_by_rank(reply).values())))
 
-    def _pass_step_barrier(self) -> bool:
+    def _pass_step_barrier(self, is_within_step: bool = False) -> bool:
         """Handles requests to save or stop, and waits while this machine is too far ahead.
 
+        `is_within_step` says that the script has yet to run the code behind this step's update.
         Returns False if the other local ranks do not come.
         """
         agent = self._agent
         # A machine that has joined late is a full member from its first barrier on.
         agent.is_joining = False
         self.ending.at_step_barrier()
+        # A barrier is interrupted for the averages of all steps that it reports as finished. The
+        # present step must not count yet, because the script may be about to swap in the weights
+        # that a faster machine already wants to average.
+        finished_steps = max(self._passes.step - 1, 0) if is_within_step else self._passes.step
+        barrier = agent.make_request(Op.STEP_BARRIER)._replace(step=finished_steps)
         # The reply names the present machines, unless it is the empty one that ends a deadlock.
-        if not agent.request(Op.STEP_BARRIER).present:
+        if not agent.complete(barrier).present:
             return False
         self._reports.on_absent(agent.absent_ranks())
         self.replica.report_wait(agent.waited_seconds)

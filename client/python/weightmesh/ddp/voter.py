@@ -71,7 +71,6 @@ class _Outcome(NamedTuple):
     obstacle: str = ""
     # Some rank has requested the average and is not ending, so it may request another.
     has_other_requester: bool = False
-    is_unanimous: bool = False  # all ranks have requested it at one line, and go on afterwards
 
 
 class Voter:
@@ -96,6 +95,9 @@ class Voter:
         self._gave_up_at = -1  # a step at which the other local ranks have not come
         self._wants_buffers = False
         self._newest_votes: dict[int, Key] = {}  # the key of the last vote of each step
+        # By step and line of the script: the ranks that have requested an average there.
+        self._requesters: dict[tuple[int, int], set[int]] = {}
+        self._all_missed_at = -1  # a step at which all ranks have needed an average in vain
         # Votes also carry each rank's Proposal to save or stop. The Ending sets these callbacks.
         # on_proposals gets the proposals by rank, and the first step that no rank has reached.
         self.propose: Callable[[], Proposal] = Proposal
@@ -134,7 +136,7 @@ class Voter:
         """Whether this obstacle to the last request has also kept the others from their average."""
         if obstacle in (TOO_EXPENSIVE, AT_DIFFERENT_LINES, STILL_DIFFERENT):
             return True
-        return obstacle != RANKS_HAVE_GONE_ON and self._outcome.is_unanimous
+        return obstacle != RANKS_HAVE_GONE_ON and self._all_missed_at == self._passes.step
 
     def hold_vote(self, has_reset: bool = False) -> None:
         """Makes all ranks exchange their votes, and so their Proposals, without a request.
@@ -229,6 +231,7 @@ class Voter:
         votes = {rank: Vote.decode(each) for rank, each in values.items()}
         self._newest_votes = {k: x for k, x in self._newest_votes.items() if k >= step}
         self._newest_votes[key.step] = key
+        self._note_requesters(votes)
         obstacle = RANKS_HAVE_GONE_ON
         if self._agent.rank in votes:  # otherwise the others have voted without this rank
             # A vote `is_final` if its rank leaves the run afterwards.
@@ -244,14 +247,19 @@ class Voter:
         # have a `site`.
         if key.step == step:
             are_final = [each.is_final for each in votes.values() if each.site is not None]
-            sites = {each.site for each in votes.values()}
-            self._outcome = _Outcome(
-                obstacle,
-                has_other_requester=not all(are_final),
-                is_unanimous=len(sites) == 1 and not all(are_final),
-            )
+            self._outcome = _Outcome(obstacle, has_other_requester=not all(are_final))
             if any(are_final) and not obstacle:
                 self._peer_has_left_at = step
+            if obstacle and request is not None and request.access != Access.HINT:
+                if self._requesters.get((step, request.site.id), set()).issuperset(votes):
+                    self._all_missed_at = step
+
+    def _note_requesters(self, votes: dict[int, Vote]) -> None:
+        """Remembers who has requested at which line, because the ranks may come one by one."""
+        self._requesters = {k: x for k, x in self._requesters.items() if k[0] >= self._passes.step}
+        for rank, vote in votes.items():
+            if vote.site is not None and not vote.is_final:
+                self._requesters.setdefault((vote.step, vote.site), set()).add(rank)
 
     def _act_on(self, key: Key, votes: dict[int, Vote], request: AverageRequest | None) -> str:
         """Averages unless the votes show an obstacle. Returns that obstacle, or ""."""
