@@ -132,7 +132,8 @@ int Main(int argc, char** argv) {
       argc, argv, "Times a join and a step in the protocol of a global model.", &options,
       {{"--segments", &segments, "by default those of 7 billion parameters", 16, 1 << 22}});
   if (ended) return *ended;
-  ProtocolSubject subject(options.smoke ? 1000 : segments);
+  if (options.smoke) segments = 1000;
+  ProtocolSubject subject(segments);
   const double join = subject.JoinSeconds();
   const double step = subject.StepSeconds(options.smoke ? 5 : 250);
   Report report;

@@ -207,8 +207,8 @@ TEST(Sites, EveryDaemonShowsTheBytesThatHaveCrossed) {
 TEST(Sites, AllIgnoreThemInExactlyTheRoundsOfAReplicaThatCannotFollow) {
   SimOptions options = SitesOf({4, 4}, /*unnamed=*/1);
   options.run.replicas_min = 8;
-  Simulator sim(options);
   Warnings warnings;
+  Simulator sim(options);
   sim.Watch(&warnings);
   const auto models_a_round = [&sim] {
     const uint64_t before = sim.network().bytes_into_site(0);
@@ -236,8 +236,8 @@ TEST(Sites, AllIgnoreThemInExactlyTheRoundsOfAReplicaThatCannotFollow) {
 TEST(Sites, OtherSchedulesSayThatTheyIgnoreThem) {
   SimOptions options = SitesOf({2, 2});
   options.run.schedule = ScheduleKind::kDerangement;
-  Simulator sim(options);
   Warnings warnings;
+  Simulator sim(options);
   sim.Watch(&warnings);
   sim.StartAll();
   ASSERT_TRUE(RunToStep(&sim, 5));

@@ -32,7 +32,7 @@ constexpr absl::Duration kPollTime = absl::Milliseconds(40);
 constexpr absl::Duration kStepTime = absl::Milliseconds(120);
 
 // One daemon and one trainer on each machine. The run begins once `replicas_min` trainers are
-// there.
+// there. Every test fails if the run's step goes back, or if two lineages are averaged.
 class Machines {
  public:
   Machines(uint64_t seed, uint32_t count, uint32_t replicas_min, uint32_t spares = 0)
@@ -52,8 +52,6 @@ class Machines {
   StepTrainer& trainer(uint32_t k) { return *trainers_[k]; }
   // The highest step at which two replicas have mixed.
   uint64_t run_step() const { return run_step_; }
-  // Empty, unless the run's step has gone back or two lineages were averaged.
-  const std::string& fault() const { return fault_; }
 
   // Without a checkpoint the trainer has initial weights of its own.
   void StartTrainer(uint32_t k, StepModel checkpoint = {}, absl::Duration step_time = kStepTime) {
@@ -125,8 +123,8 @@ class Machines {
     if (std::frexp(trainer(k).model().origin, &exponent) != 0.5) Fail("two models were averaged");
   }
   void Fail(const std::string& what) {
-    if (fault_.empty())
-      fault_ = absl::StrCat("after ", absl::FormatDuration(sim_.elapsed()), ": ", what);
+    if (std::exchange(has_failed_, true)) return;
+    ADD_FAILURE() << "seed " << sim_.options().seed << ", after " << sim_.elapsed() << ": " << what;
   }
 
   std::vector<std::unique_ptr<StepTrainer>> ever_started_;
@@ -134,7 +132,7 @@ class Machines {
   FoundingRecord founding_;
   std::vector<StepTrainer*> trainers_;
   uint64_t run_step_ = 0;
-  std::string fault_;
+  bool has_failed_ = false;
 };
 
 TEST(Steps, TheFounderWithTheNewestCheckpointWins) {
@@ -178,7 +176,6 @@ TEST(Steps, ACheckpointOfAnotherRunBeginsARunAndReplacesNone) {
     ASSERT_TRUE(machines.Reunite(absl::Seconds(10))) << k;
     EXPECT_EQ(machines.trainer(0).model().origin == foreign.origin, !joins && !meets_own) << k;
     EXPECT_EQ(machines.trainer(0).model().origin == own.origin, meets_own) << k;
-    EXPECT_EQ(machines.fault(), "");
   }
 }
 
@@ -302,7 +299,6 @@ TEST(Steps, ANewMachineTakesTheNameOfOneThatHasVanished) {
     machines.StartTrainerOn(3, 2, {}, kStepTime);
     machines.Run(absl::Seconds(10));
     EXPECT_TRUE(machines.Reunite(absl::Seconds(1)));
-    EXPECT_EQ(machines.fault(), "");
   }
 }
 
@@ -370,7 +366,6 @@ TEST(Steps, TheRunsStepNeverGoesBack) {
       if (!machines.Lives(k)) machines.StartTrainer(k);
     }
     EXPECT_TRUE(machines.Reunite(absl::Seconds(30)));
-    EXPECT_EQ(machines.fault(), "");
     EXPECT_EQ(absl::StrJoin(machines.sim().ledger().violations(), "; "), "");
   }
 }

@@ -68,8 +68,8 @@ constexpr uint64_t kBytes = 100'000'000;  // takes 8 s at the default 100 Mbit/s
 TEST(SimTransfer, AllGetTheBytesInAboutTheTimeOfOneLink) {
   for (const Setting& setting : {Setting{.replicas = 2}, Setting{.replicas = 12},
                                  Setting{.replicas = 2, .round_trip = absl::Milliseconds(100)}}) {
-    Transfer transfer(OptionsOf(setting));
     Warnings warnings;
+    Transfer transfer(OptionsOf(setting));
     transfer.sim.Watch(&warnings);
     transfer.BeginAll(kBytes);
     EXPECT_LT(transfer.Finish(), 1.1 * setting.model_time() + 10 * setting.round_trip);
