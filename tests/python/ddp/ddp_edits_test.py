@@ -53,9 +53,9 @@ class Trainer:
         return Vote(
             self.passes.step,
             edit=watch.edit(watch.sample()),
-            edit_at_step=watch.accepted_edit(step),
-            last_edit=watch.last_edit,
-            last_move=watch.last_move(),
+            edit_at_step=watch.lasting.at_step(step),
+            last_edit=watch.lasting.usual,
+            last_move=watch.lasting.update_distance(),
         )
 
 
@@ -111,7 +111,7 @@ class Edits(unittest.TestCase):
         weights = torch.randn(8, 32).bfloat16()
         watch = new_watch(list(weights), types.SimpleNamespace(step=0))
         weights.view(torch.int16).add_(torch.randint(-1, 2, weights.shape))
-        self.assertTrue(watch.edit(watch.sample()).may_be_swap(watch.last_edit, last_move=1))
+        self.assertTrue(watch.edit(watch.sample()).may_be_swap(watch.lasting.usual, last_move=1))
 
 
 if __name__ == "__main__":

@@ -58,10 +58,13 @@ class Backups:
 
         Returns whether the script had undone the last average, or a part of it.
         """
-        # `outdated` are the parameters that have exactly their values from before the average.
-        watch, outdated = self._watch, self._watch.outdated_parameters(now)
-        is_sparse_edit = watch.has_mostly_old_elements(now)
-        is_old = is_sparse_edit or watch.is_near_old_weights(now)
+        watch = self._watch
+        if (restored := watch.restored(now)) is None:
+            return False
+        # These parameters have exactly their values from before the average.
+        outdated = restored.outdated_parameters()
+        is_sparse_edit = restored.has_mostly_old_elements()
+        is_old = is_sparse_edit or restored.is_near_old_weights()
         if is_old and self._copy:
             # Restored elements get the average. An element that a clamp or a mask has set keeps its
             # value. After an edit of all elements, such as a decay, the edit is added to the
@@ -75,7 +78,7 @@ class Backups:
         # Without the copy, only the parameters that were restored exactly can be repaired.
         for own, averaged in self._replica.global_values(outdated):
             own.data.copy_(averaged)
-        if is_old and watch.has_other_edits(now) and self._has_global_model:
+        if is_old and restored.has_other_edits() and self._has_global_model:
             self._has_needed_copy = True
             log(
                 "the script has restored and changed a backup from before the last average. This "

@@ -198,13 +198,13 @@ class Voter:
         elif watch.is_perturbed(now) and request is None:
             obstacle = "has perturbed its weights within an update"
         # This rank has since reset the weights that the requester wants to average.
-        elif watch.jump_step > key.step:
+        elif watch.lasting.jump_step > key.step:
             obstacle = HAS_JUMPED
         vote = Vote(
             self._passes.step,
-            edit_at_step=watch.accepted_edit(key.step),
-            last_edit=watch.last_edit,
-            last_move=watch.last_move(),
+            edit_at_step=watch.lasting.at_step(key.step),
+            last_edit=watch.lasting.usual,
+            last_move=watch.lasting.update_distance(),
             obstacle=obstacle,
             site=request.site.id if request else None,
             is_final=request is not None and request.access == Access.END,
