@@ -7,6 +7,10 @@ decides whose weights the run uses. `tracker` then knows the run's job.
 A Report describes what a replica has loaded. Its `holds` is NOTHING for a new model, CHECKPOINT or
 NAMED_FILE for the file of Mesh(checkpoint=) or Mesh(resume=), WEIGHTS if the script has loaded
 them, or UNUSABLE with a `problem`. Its `continues_job` is false for the mere base of a new job.
+
+A replica may have several ranks. `ranks.on_first(f)` calls f on its rank 0, and gives all ranks the
+result. `holders.on_first` does so among the ranks that hold the same weights, so that under FSDP2
+each shard is read once.
 """
 
 from __future__ import annotations
@@ -104,35 +108,25 @@ class Loader:
     def make_overwrite_guard(
         self, report: Report, tracker: VersionTracker, has_dropped: bool
     ) -> OverwriteGuard:
-        """Tells a new guard which files to preserve, and warns of them. No load may follow.
+        """Returns the guard that renames a file before a later checkpoint would overwrite it.
 
+        It preserves this replica's file if the run does not resume from it. No load may follow.
         `has_dropped` says that the run's weights have replaced ones with more steps.
         """
-        overwrite_guard = OverwriteGuard(tracker, header_reader(self._weights.model))
-        path = self._options.checkpoint
-        # Our own job's quantized file has merely lost against exact weights, so it is not kept.
-        is_outranked = report.is_quantized and report.job == tracker.job.number
-        has_lost = (self.is_discarded or has_dropped) and not is_outranked
-        if has_lost or report.problem:
-            overwrite_guard.rejected = self._header
-        overwrite_guard.loaded = self._header
+        is_unused = self.is_discarded or has_dropped
+        # An 8-bit file of our own job has merely lost against exact weights, so it is not kept.
+        is_inferior_copy = report.is_quantized and report.job == tracker.job.number
+        is_preserved = bool(report.problem) or (is_unused and not is_inferior_copy)
+        guard = OverwriteGuard(tracker, header_reader(self._weights.model))
+        guard.loaded = self._header
+        guard.rejected = self._header if is_preserved else None  # the file that it must preserve
         self._initial_local = None
-        if self._weights.ranks.rank > 0:
-            return overwrite_guard
-        # The job began with a request to start over, so the user expects the file to be dropped.
-        is_explicit = tracker.job.start_over not in ("", report.started_over)
-        if report.problem:
-            _log.warning("this replica does without its file, and keeps it: %s", report.problem)
-        elif overwrite_guard.rejected and report.path and report.continues_job and not is_explicit:
-            _log.warning(
-                "the run keeps its own model, because %s is of another job or was trained alone "
-                "(run %s, step %d). That file is kept. To resume from it, start a new job in which "
-                "no replica has a different checkpoint",
-                *(report.path, report.run_id, report.step),
-            )
-        if path is not None:
-            overwrite_guard.clear(resolved(path))
-        return overwrite_guard
+        if self._weights.ranks.rank == 0:
+            if report.problem or guard.rejected:
+                _warn_of_unused_file(report, tracker.job)
+            if self._options.checkpoint is not None:
+                guard.move_foreign_file(resolved(self._options.checkpoint))
+        return guard
 
     def saved_version(self, report: Report, tracker: VersionTracker) -> ModelVersion | None:
         """The version in the `checkpoint` file, if that file belongs to the run's job."""
@@ -175,23 +169,33 @@ class Loader:
         state.readers.claim(_data_loader_lock(named), weights.ranks)
         if found is None:
             return None
-        if self._initial_model is not None:
+        if self._initial_model is not None:  # it decides which frozen weights a checkpoint omits
             self._initial_model.note_resume(found.state)
         # Gives all ranks the model that rank 0 has loaded.
         weights.equalize(has_resumed=True)
+        # The state may change parameters, whose float32 master copies must then follow. Settings
+        # that the user has edited in the script, such as a rate, outrank those of `checkpoint`.
         with weights.masters_follow():
             state.resume(found.state, follows_edits=holds == Holding.CHECKPOINT)
         # With a `checkpoint` of its own, a file from `resume` is only the base of a new job.
         is_base = holds == Holding.NAMED_FILE and self._options.checkpoint is not None
         if holds == Holding.NAMED_FILE and self._options.keeps_own:
-            holds = Holding.WEIGHTS  # the script may mix the models of several jobs
-        header = self._read_header(path)
-        if found.job is not None or header is None:  # a peer may have replaced the file since
-            job = found.job or Job.of_run(found.version.run_id)
-            header = Header(found.version, job, found.saved_at)
-        self._header = header
-        report = report_of(header, holds, str(path))._replace(continues_job=not is_base)
-        return Start(found.version.step, found.course, found.version), report
+            holds = Holding.WEIGHTS  # with init="own", a script may mix the models of several jobs
+        self._header = self._header_of(found, path)
+        report = report_of(self._header, holds, str(path))._replace(continues_job=not is_base)
+        return Start(found.version.step, record=found.course, version=found.version), report
+
+    def _header_of(self, loaded: Checkpoint, path: Location) -> Header:
+        """The header of the checkpoint that was just loaded from `path`.
+
+        A peer may have replaced the file since, so what was loaded counts if it names its job. The
+        files of older releases do not, and get the header that a later write will find there.
+        """
+        stored = self._read_header(path)
+        if loaded.job is None and stored is not None:
+            return stored
+        job = loaded.job or Job.of_run(loaded.version.run_id)
+        return Header(loaded.version, job, loaded.saved_at)
 
     def _best_file(self, named: Location) -> Location:
         """The file with the most training: `named`, or a fallback that a failed write has left."""
@@ -218,6 +222,21 @@ class Loader:
         patterns = [local] if isinstance(local, str) else local
         entries = self._weights.model.state_dict().items()
         return {k: value for k, value in entries if matches(k, patterns) and is_tensor(value)}
+
+
+def _warn_of_unused_file(report: Report, job: Job) -> None:
+    """Says why `job` does not resume from the file of `report`, unless the user expects that."""
+    # Each request to start over has a name, which the job that it begins writes into its files.
+    predates_start_over = bool(job.start_over) and job.start_over != report.started_over
+    if report.problem:
+        _log.warning("this replica does without its file, and keeps it: %s", report.problem)
+    elif report.path and report.continues_job and not predates_start_over:
+        _log.warning(
+            "the run keeps its own model, because %s is of another job or was trained alone "
+            "(run %s, step %d). That file is kept. To resume from it, start a new job in which "
+            "no replica has a different checkpoint",
+            *(report.path, report.run_id, report.step),
+        )
 
 
 def _data_loader_lock(path: Location) -> FolderLock | UrlLock:

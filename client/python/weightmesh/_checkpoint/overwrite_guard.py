@@ -7,8 +7,8 @@ The checkpoint's path may hold the result of an earlier experiment, or something
 checkpoint at all. Such a file is renamed, for example to `model.pt.RUN_ID-step-500`, before the
 write replaces it.
 
-At the start, the resume logic sets `rejected` and `loaded`, and calls `clear`. After that each
-write calls `make_room`, just before it replaces the file.
+At the start, the resume logic sets `rejected` and `loaded`, and calls `move_foreign_file`. After
+that each write calls `make_room`, just before it replaces the file.
 """
 
 from __future__ import annotations
@@ -83,7 +83,7 @@ class OverwriteGuard:
         if is_kept or header == self.rejected:
             self._move_checkpoint(path, header, is_explicit)
 
-    def clear(self, path: Location) -> None:
+    def move_foreign_file(self, path: Location) -> None:
         """At the start, moves a file aside if it certainly belongs to another job.
 
         The next start then does not find that file, even if this job ends before its first write.
