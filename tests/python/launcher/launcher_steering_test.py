@@ -40,11 +40,12 @@ class OneMachine(LauncherTest):
             words = "--local=2", "--max-restarts=3", STEERED_TRAINER, self.folder / f"{name}.npz"
             launches.append(self.launch(*words, WEIGHTMESH_RUN_ID=name))
             launches[-1].events("step", 20)
+        # Without a name the command is ambiguous (2), and with a wrong one it fails (1).
         self.assert_ends(self.weightmesh("stop"), 2, ", ".join(names))
         self.assert_ends(self.weightmesh("stop", "--run=other"), 1, ", ".join(names))
         self.assert_ends(self.weightmesh("stop", f"--run={names[0]}"), 0)
         self.assert_ends(launches[0], JOB_IS_OVER, "an operator has stopped the job")
-        self.assertEqual(len(launches[0].events("entered")), 2)
+        self.assertEqual(len(launches[0].events("entered")), 2)  # once for each trainer
         launches[1].events("step", len(launches[1].events("step")) + 20)
         # These trainers ignore the option, and so stop at once.
         self.assert_ends(self.weightmesh("stop", f"--run={names[1]}", "--at-next-save"), 0)
@@ -52,23 +53,32 @@ class OneMachine(LauncherTest):
 
 
 class Stops(JobTest):
-    def test_a_stop_ends_trainers_that_load_and_the_same_lines_resume_after_an_eviction(self):
+    def test_a_stop_reaches_trainers_that_are_still_starting_and_the_job_resumes_later(self):
+        """When the stop comes, the first machine has been evicted, and the second one trains.
+
+        The third is restarting its trainer, and the fourth has never finished loading. Afterwards
+        the first two must resume with their old commands, despite the eviction.
+        """
         name = self.folder.name  # other tests may run jobs, too
 
         def start(machine, *options, command=(STEERED_TRAINER, self.checkpoint)):
             return self.launch(*self.line(machine, *options), *command, WEIGHTMESH_RUN_ID=name)
 
-        loads = python("tell('ready'); time.sleep(600)")
-        restarts = '[ "$WEIGHTMESH_RESTART_COUNT" = 0 ] || exec sleep 600; exec "$@"'
-        restarts = "sh", "-c", restarts, "sh", sys.executable, STEERED_TRAINER, self.checkpoint
+        loads_forever = python("tell('ready'); time.sleep(600)")
+        wrapper = '[ "$WEIGHTMESH_RESTART_COUNT" = 0 ] || exec sleep 600; exec "$@"'
+        trains = sys.executable, STEERED_TRAINER, self.checkpoint
+        hangs_after_restart = "sh", "-c", wrapper, "sh", *trains
         first, second = start(0), start(1)
-        third, fourth = start(2, "--max-restarts=1", command=restarts), start(3, command=loads)
+        third = start(2, "--max-restarts=1", command=hangs_after_restart)
+        fourth = start(3, command=loads_forever)
         fourth.events("ready")
         third.events("step")
+        # The launcher comes first among these processes, and has one daemon and one trainer.
         (trainer,) = set(third.descendants()[1:]) - {third.daemon()}
         os.kill(trainer, signal.SIGKILL)
         third.says("restart 1 of 1")
-        self.assert_ends(self.weightmesh("evict", f"--run={name}", f"127.0.0.1:{self.port}"), 0)
+        address_of_first = f"127.0.0.1:{self.port}"
+        self.assert_ends(self.weightmesh("evict", f"--run={name}", address_of_first), 0)
         self.assert_ends(first, JOB_IS_OVER, "has evicted this machine")
         self.assert_ends(self.weightmesh("stop", f"--run={name}"), 0)
         for launch in second, third, fourth:
@@ -197,6 +207,7 @@ class Steering(LauncherTest):
         text = self.steer(3, "stop")
         for launch in launches:
             self.assert_ends(launch, JOB_IS_OVER, "an operator has stopped the job")
+        # The summary lists each machine's share of the training. The evicted one has had two ids.
         self.assertEqual(len(re.findall(r"host-5 \(\w{8}\) [\d.]+ %", launches[0].errors())), 2)
         step, weights = self.stored(0)
         self.assertIn(f"6 of 6 replicas have stopped and saved step {step};", text)

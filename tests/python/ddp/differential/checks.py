@@ -7,10 +7,16 @@ check_refused and check_stops verify. Each check yields (kind of fault, explanat
 `job.events[rank]` lists a rank's events. An event has either a "value", or a description of the
 model: the three parts below, and checksums of its "parameters", "buffers" and the optimizer's
 "moments". Its "ema" is the checksum of a moving average that is swapped in, and its "file" has just
-been saved or loaded. Both may be None.
+been saved or loaded. Both may be None. The kinds with a model are "training" (within a step),
+"evaluation", "save" and "final save" (of the weights), "checkpoint" (with the optimizer), "resume"
+and "end". The kinds with a value are "step" (its samples and rates), "scaler" and "collective".
+
+`script.has(topic)` says whether the script has a pattern, such as "weight noise", and
+`script.has(topic, option)` asks for one variant. `script.ranks` counts the ranks of one machine.
 
 Trained weights depend on timing, so the model (task.py) has parts with predictable values:
-- `tally` has an entry per rank and *window* of batches, which only that training raises.
+- `tally` has an entry per rank and *window* of batches, which only that training raises. An
+  event's first "trained_entries" are those whose window is over.
 - `probe` is 1, and changes only when the script sets weights by hand. A *reset* makes it 2.
 - `center` is a buffer that depends only on the data.
 
@@ -45,7 +51,10 @@ _MEAN_TOLERANCE = 1e-5
 
 
 def check_right(script, job, reference):
-    """The job must succeed, and behave like the reference in everything that is predictable."""
+    """The job must succeed, and behave like the reference in everything that is predictable.
+
+    `job` may be the reference itself, which shows that these checks hold under real DDP.
+    """
     if job.code != 0:
         yield "hang" if job.code is None else "exit code", job.describe_end()
         return
@@ -56,10 +65,7 @@ def check_right(script, job, reference):
     first_step = next(_place(each) for each in job.events[0] if each["kind"] == "training")
     missed = _allowed_missed_averages(script, job)
     for own, expected in zip(_by_place(job), _by_place(reference)):
-        # A warning names the line of the access, and the event is recorded on the next line.
-        for event in own.values():
-            event["is_averaged"] = event["line"] - 1 not in missed.values()
-            event["is_common"] = len(own) > 1 and _agree(own, "parameters")
+        _annotate(own, missed_lines=missed.values())
         yield from _check_equal_ranks(own, expected, job is not reference and broadcasts)
         # Other ranks record a checkpoint without waiting for the average of rank 0.
         if _place(own[0]) != first_step and own[0]["kind"] != "checkpoint":
@@ -75,18 +81,32 @@ def check_right(script, job, reference):
             yield "warning", line
 
 
+def _annotate(events, missed_lines):
+    """Adds two fields to the events of one place, which are by rank.
+
+    "is_averaged" is false if a warning has said that the access got no average. "is_common" says
+    that several ranks have recorded this place, with equal parameters.
+    """
+    for event in events.values():
+        # A warning names the line of the access, and the event is recorded on the next line.
+        event["is_averaged"] = event["line"] - 1 not in missed_lines
+        event["is_common"] = len(events) > 1 and _agree(events, "parameters")
+
+
 def _allowed_missed_averages(script, job):
     """Returns the tolerated warnings about a missed average, each with the line that it names.
 
     weightmesh averages the machines' weights before a script evaluates or saves them, and warns if
     it cannot. Some patterns make that unavoidable.
     """
+    # Averages in every step, or of swapped weights, may exceed their share of the time.
     is_frequent = any(script.has(f"evaluation on {x} interval", 1) for x in ("rank 0", "all ranks"))
+    # There is no average while only some ranks have other weights in their model.
     swaps_alone = script.has("swap on rank 0") or script.has("swap for a save")
-    # The other ranks add the noise meanwhile.
+    # While rank 0 evaluates or saves, its neighbours begin the next step, and add their noise.
     swaps_alone |= script.has("weight noise") and script.ranks > 1
+    # While rank 0 evaluates or saves, the others go on to a swap that it will make later.
     reads_alone = script.has("evaluation", "rank 0") or script.has("periodic save")
-    # The other ranks reach their swap first.
     swaps_alone |= reads_alone and script.has("swap on all ranks")
     allowed = {  # by the words with which a warning gives its reason
         "swapped in": swaps_alone or script.has("no barrier before a reset"),
@@ -122,7 +142,8 @@ def check_stops(script, job, reference):
         yield "hang" if job.code is None else "not stopped", job.describe_end()
         return
     named = set(map(int, re.findall(r"train\.py:(\d+)", job.output)))
-    # In the middle of an epoch, the machine's next collective is on the line that it has missed.
+    # Comments in the script mark the collective that one machine has MISSED, and the one that it
+    # has REACHED instead. In the middle of an epoch, the MISSED line is both.
     for lines in script.lines_with(MISSED), script.lines_with(REACHED):
         if lines and not lines & named:
             yield "unnamed line", f"expected line {max(lines)}, but {job.describe_end()}"
@@ -219,7 +240,8 @@ def _expected_share(script):
     # Adam and clipping normalize a gradient before the mean over the machines, not after it.
     is_linear = script.has("optimizer", "SGD") and not script.has("clipping")
     share = 1 if is_linear else 1 / script.machines
-    # Slow weights are each machine's own, and may take back half of what the others have sent.
+    # Lookahead pulls the weights halfway back to its slow copy, which is not synced. That may take
+    # back half of what has arrived from the other machines.
     return share / 2 if script.has("Lookahead") else share
 
 
