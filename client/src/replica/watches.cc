@@ -41,8 +41,8 @@ constexpr double kMixedShareMin = 0.95;
 
 constexpr char kSameBatches[] =
     "the replicas take almost equal steps, so they seem to train on the same batches, and gain "
-    "nothing from each other: give each its own order of the data. In Python shuffle with "
-    "mesh.seed, in C with a seed from the replica's name";
+    "nothing from each other: give each its own order of the data. Shuffle with mesh.seed, "
+    "under --ddp use a DistributedSampler, and in C take a seed from the replica's name";
 
 // A run that `streams` (with fragments or "auto") restores its own last synced weights. Any other
 // takes a peer's.

@@ -3,9 +3,9 @@
 //
 // With local_steps="auto", each slice of the model (a *segment*) has one replica as its *owner*,
 // which averages all replicas' weight updates to it. The inputs of one such average are a
-// Reduction, and this file compares the updates in it. Two updates with equal bits are proof.
-// Otherwise samples of two updates go to a SameDataWatch, which tests whether they are closer than
-// different batches would make them.
+// Reduction, and this file compares the updates in it. Two updates with equal bits are a
+// finding. Otherwise samples of two updates go to a SameDataWatch, which tests whether they are
+// closer than different batches would make them.
 //
 // Terms:
 // - A *piece* is the part of one tensor that lies in one segment.
@@ -61,27 +61,48 @@ bool HasEqualUpdates(const Reduction& reduction) {
   return sign_changes >= kSignChangesMin && growing >= moved / 3;
 }
 
+// A segment with several small tensors goes by its first.
+bool AreOfOneTensor(const Segment& one, const Segment& other) {
+  return one.pieces[0].tensor == other.pieces[0].tensor;
+}
+
+bool IsOfTable(const Segment& segment) {
+  return std::ranges::all_of(segment.pieces,
+                             [](const Piece& piece) { return piece.table_columns != 0; });
+}
+
 }  // namespace
 
-// Checks every reduction for equal updates. The statistical test costs more, so it watches only one
-// segment.
 void SameBatchDetector::See(const Reduction& reduction) {
-  if (has_found_) return;
-  has_found_ = reduction.result.consensus == 0 && HasEqualUpdates(reduction);
-  if (has_found_ || reduction.result.is_sum()) return;
+  const Segment& segment = *reduction.segment;
+  if (has_found_ || reduction.is_consensus() || IsOfTable(segment)) return;
+  if (first_seen_ == nullptr) first_seen_ = &segment;
+  has_seen_two_tensors_ |= !AreOfOneTensor(segment, *first_seen_);
+  if (suspect_ != nullptr && AreOfOneTensor(segment, *suspect_)) {
+    // A whole sync has passed. If this owner has no second tensor, the first one decides alone.
+    has_found_ = &segment == suspect_ && !has_seen_two_tensors_;
+    return;
+  }
+  if (!HasEqualUpdates(reduction) && !HasSimilarUpdates(reduction)) return;
+  has_found_ = suspect_ != nullptr;
+  suspect_ = &segment;
+  watched_ = nullptr;
+}
+
+bool SameBatchDetector::HasSimilarUpdates(const Reduction& reduction) {
+  if (reduction.result.is_sum()) return false;
+  if (watched_ == nullptr) monitor_.emplace(SameDataOptions{});
   if (watched_ == nullptr || reduction.result.run_step > watched_at_ + kWatchedStepsMax)
     watched_ = reduction.segment;
-  if (watched_ != reduction.segment || reduction.updates.size() < 2 ||
-      reduction.result.consensus != 0)
-    return;
+  if (watched_ != reduction.segment || reduction.updates.size() < 2) return false;
   watched_at_ = reduction.result.run_step;
   // Sums come first in the list, so the last two are the likeliest to be of single replicas.
   const UpdateMessage& one = reduction.updates[reduction.updates.size() - 2];
   const UpdateMessage& other = reduction.updates.back();
   // Updates of different steps differ with any batches.
   if (std::tie(one.run_step, one.local_steps) != std::tie(other.run_step, other.local_steps))
-    return;
-  if (monitor_.is_watching()) {
+    return false;
+  if (monitor_->is_watching()) {
     const std::vector<PieceCode> codes = PiecesOf(*watched_, *one.code);
     const std::vector<float> own = DecodeSegment(*watched_, *one.code);
     const std::vector<float> others = DecodeSegment(*watched_, *other.code);
@@ -100,10 +121,10 @@ void SameBatchDetector::See(const Reduction& reduction) {
         published.push_back(reduction.global[i] + own[i]);
         pulls.push_back((others[i] - own[i]) / 2);
       }
-      monitor_.See(piece.number, {before, published, pulls});
+      monitor_->See(piece.number, {before, published, pulls});
     }
   }
-  has_found_ = monitor_.EndRound({});
+  return monitor_->EndRound({});
 }
 
 }  // namespace weightmesh::client::global
