@@ -33,7 +33,7 @@ constexpr absl::Duration kPollTime = absl::Milliseconds(40);
 constexpr absl::Duration kStepTime = absl::Milliseconds(120);
 
 // One daemon and one trainer on each machine. The run begins once `replicas_min` trainers are
-// there. Every test fails if the run's step goes back, or if two lineages are averaged.
+// there. A test fails if the run's step goes back, or if two lineages are averaged.
 class Machines {
  public:
   Machines(uint64_t seed, uint32_t count, uint32_t replicas_min, uint32_t spares = 0)
@@ -53,6 +53,8 @@ class Machines {
   StepTrainer& trainer(uint32_t k) { return *trainers_[k]; }
   // The highest step at which two replicas have mixed.
   uint64_t run_step() const { return run_step_; }
+  // For a test that kills all trainers that have reached that step.
+  void AllowLostSteps() { may_lose_steps_ = true; }
 
   // Without a checkpoint the trainer has initial weights of its own.
   void StartTrainer(uint32_t k, StepModel checkpoint = {}, absl::Duration step_time = kStepTime) {
@@ -88,7 +90,7 @@ class Machines {
       if (done()) return true;
       sim_.RunFor(kPollTime);
       for (uint32_t k = 0; k < size(); ++k) Poll(k);
-      if (HighestStep() < run_step_)
+      if (HighestStep() < run_step_ && !may_lose_steps_)
         Fail(absl::StrCat("step ", run_step_, " became ", HighestStep()));
     }
     return false;
@@ -133,6 +135,7 @@ class Machines {
   FoundingRecord founding_;
   std::vector<StepTrainer*> trainers_;
   uint64_t run_step_ = 0;
+  bool may_lose_steps_ = false;
   bool has_failed_ = false;
 };
 
@@ -227,6 +230,7 @@ TEST(Steps, AReplicaThatHasMissedTheEndIsApartUntilItHasTrainedFurther) {
   machines.Run(absl::Seconds(5));
   machines.trainer(0).PauseUntil(absl::Seconds(20));
   machines.Run(absl::Seconds(12));
+  machines.AllowLostSteps();
   for (uint32_t k = 1; k < 3; ++k) machines.trainer(k).Kill();
   machines.Run(absl::Seconds(4));
   ASSERT_TRUE(machines.Run(absl::Minutes(1), [&] { return !machines.trainer(0).is_apart(); }));
