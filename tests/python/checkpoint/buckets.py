@@ -87,4 +87,6 @@ class Bucket:
         request["wsgi.input"].read(int(request.get("CONTENT_LENGTH") or 0))
         code = b"AccessDenied" if has_key else b"InvalidAccessKeyId"
         respond("403 Forbidden", [])
+        if request["REQUEST_METHOD"] == "HEAD":  # a client rejects a body that it happens to read
+            return []
         return [b"<Error><Code>%s</Code><Message>%s</Message></Error>" % (code, code)]
