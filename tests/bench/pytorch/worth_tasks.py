@@ -12,6 +12,7 @@ from typing import Callable, NamedTuple, Tuple, Union
 import char_gpt
 import torch
 from torch import Tensor, nn
+from worth_llama import Llama
 
 CONTEXT = 8  # letters from which the model `letters` guesses the next
 STRETCH = 24  # symbols in an example of `lstm` and `lora`
@@ -228,7 +229,7 @@ def _source_lines() -> tuple[Rows, Rows]:
 def _gpt_task(
     model: Callable[[], nn.Module], data: Callable[[], tuple[Data, Data]], **recipe: float
 ) -> Task:
-    """A task for a char_gpt.GPT, whose forward pass returns the loss."""
+    """A task for a language model whose forward pass returns the loss."""
     return Task(model, data, draw=char_gpt.draw_batch, loss=nn.Module.__call__, **recipe)
 
 
@@ -249,6 +250,7 @@ TASKS = {
     "narrow": _gpt_task(
         lambda: _words_gpt(width=64), _words, steps=2000, batch=16, rate=0.005, tested=256
     ),
+    "llama": _gpt_task(lambda: Llama(WORDS), _words, steps=100, batch=8, rate=0.0008, tested=256),
     "tokens": _gpt_task(
         lambda: _words_gpt(width=32, words=TOKENS),
         _tokens,
