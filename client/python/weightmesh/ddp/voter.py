@@ -251,7 +251,8 @@ class Voter:
             if any(are_final) and not obstacle:
                 self._peer_has_left_at = step
             if obstacle and request is not None and request.access != Access.HINT:
-                if self._requesters.get((step, request.site.id), set()).issuperset(votes):
+                requesters = self._requesters.get((step, request.site.id), set())
+                if requesters.issuperset(votes):
                     self._all_missed_at = step
 
     def _note_requesters(self, votes: dict[int, Vote]) -> None:
