@@ -27,8 +27,8 @@ weightmesh_compile_as_test(weightmesh_fake_daemon)
 set(with_daemon weightmesh_fake_daemon weightmesh_client_objects)
 
 weightmesh_tests(client
-  QUICK abi global_code global_size global_wire int8 job_variables jump_guard kernels mix_pool modulo_wire piece_map release
-        segment_passes snapshot_format retry_policy same_batch_detector start_choice streamer
+  QUICK abi global_code global_size global_wire int8 job_variables jump_guard kernels mix_pool modulo_wire
+        orthogonal_gain piece_map release segment_passes snapshot_format retry_policy same_batch_detector start_choice streamer
   SOURCES $<TARGET_OBJECTS:client_c_header> $<TARGET_OBJECTS:client_released_trainer>
   LIBRARIES ${with_daemon} LABELS core)
 target_compile_definitions(client_tests PRIVATE WEIGHTMESH_VERSION="${PROJECT_VERSION}")

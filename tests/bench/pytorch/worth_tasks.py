@@ -78,6 +78,21 @@ def _draw_letters(text: Tensor, count: int, rng: torch.Generator) -> tuple[Tenso
     return letters[:, :-1], letters[:, -1]
 
 
+def _student() -> nn.Module:
+    return nn.Sequential(nn.Linear(32, 128), nn.ReLU(), nn.Linear(128, 10))
+
+
+def _teacher() -> tuple[Tensor, Tensor]:
+    """A linear classifier that labels random points. Each batch is new, so the test can share it."""
+    weights = torch.randn(32, 10, generator=torch.Generator().manual_seed(0))
+    return weights, weights
+
+
+def _draw_points(teacher: Tensor, count: int, rng: torch.Generator) -> tuple[Tensor, Tensor]:
+    points = torch.randn(count, len(teacher), generator=rng)
+    return points, (points @ teacher).argmax(1)
+
+
 class _Recurrent(nn.Module):
     def __init__(self) -> None:
         super().__init__()
@@ -242,6 +257,17 @@ TASKS = {
         steps=1000,
         batch=256,
         rate=0.04,
+        tested=20_000,
+        clips=False,
+    ),
+    "student": Task(
+        _student,
+        _teacher,
+        _draw_points,
+        _classes_loss,
+        steps=200,
+        batch=256,
+        rate=0.003,
         tested=20_000,
         clips=False,
     ),

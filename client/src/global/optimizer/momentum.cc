@@ -3,7 +3,10 @@
 //
 //   noise      r = mean norm of the updates / norm of a, which is 1 if they agree
 //   direction  p = √r·a + 1.5·(r - 1)·m
-//   step       w·O(p) + (1 - w)·p, where O orthogonalizes as in Muon
+//   step       w·g·O(p) + (1 - w)·p, where O orthogonalizes as in Muon
+//
+// O(p) is as long as p, but points elsewhere, so it advances less along p. The *gain* g restores
+// that progress in pretraining if the learning rate is what limits the training.
 //
 // Orthogonalization harms fine-tuning, so w is 0 there. Unless the kind of run (its *regime*) is
 // known, a matrix is judged by its *peak*: its largest relative change in one sync.
@@ -36,9 +39,14 @@ constexpr double kDecayMemorySteps = 3000;
 // More local steps move a matrix further. Its peak is scaled back to this many, so that a slow link
 // does not make fine-tuning look like pretraining.
 constexpr double kPeakSteps = 20;
-// A matrix that has ever advanced by this share of its norm in a step needs no gain. A GPT does
-// so at about twice DDP's best rate, where the full gain raises its loss.
+// A piece that has ever advanced by this share of its norm in a step does not change slowly. A GPT
+// does so at about twice DDP's best rate, where the full gain raises its loss.
 constexpr double kSufficientAdvance = 0.003;
+// Where noise or oscillation dominate, the cosine between a and the earlier m is 0.2 to 0.5, and a
+// gain raises the loss. A matrix that is still far from its goal has 0.8 to 0.98. The gain rises
+// between these two cosines.
+constexpr double kNoisyCosine = 0.6;
+constexpr double kDriftingCosine = 0.9;
 constexpr double kGainMax = 3;  // the cosine is about 0.7 for a matrix, and 0.35 for a table
 
 // Tiny values become 0, because many processors are slow at subnormal numbers.
@@ -69,22 +77,39 @@ double PretrainingWeight(const PieceState& piece) {
   return std::clamp((piece.peak - kTuningPeak) / (kTrainingPeak - kTuningPeak), 0.0, 1.0);
 }
 
-// An orthogonalized step advances less along the plain step, by their cosine. That helps at a high
-// learning rate, but a low one needs the progress back. Returns the factor, and overwrites `plain`.
+// How steadily a matrix keeps moving in one direction, from 0 to 1. `update` is not yet part of the
+// momentum. An output layer counts as 0, because its rare tokens drift at any learning rate.
+double Drift(const PieceState& piece, std::span<const float> update) {
+  if (!piece.shape.is_matrix || !IsPretraining(RegimeOf(piece.peak))) return 0;
+  const double cosine = MeanProduct(update, piece.momentum) / (Rms(update) * Rms(piece.momentum));
+  if (!(cosine > kNoisyCosine)) return 0;  // also if there is no momentum yet
+  return std::min((cosine - kNoisyCosine) / (kDriftingCosine - kNoisyCosine), 1.0);
+}
+
+// What tells whether the learning rate limits a piece's training.
+struct Progress {
+  double rms_per_step;  // the size of a, for one local step
+  double drift;         // the result of Drift
+};
+
+// Returns g, and overwrites `plain`. The *full* gain advances as far along p as p does. A piece
+// gets it if it changes slowly for its norm, or if it drifts.
 double OrthogonalGain(const PieceState& piece, std::span<float> plain,
-                      std::span<const float> orthogonal, double rms_per_step) {
+                      std::span<const float> orthogonal, const Progress& progress) {
   // Both have the same norm, so their distance gives the cosine.
   AddScaled(-1, orthogonal, plain);
   const double cosine = 1 - std::pow(Rms(plain) / Rms(orthogonal), 2) / 2;
   if (!(cosine > 0)) return 1;
   double& advance_max = piece.signs.advance_max;
-  advance_max = std::max(advance_max, RelativeToWeights(piece, cosine * rms_per_step));
-  return std::clamp(kSufficientAdvance / advance_max, 1.0, std::min(1 / cosine, kGainMax));
+  advance_max = std::max(advance_max, RelativeToWeights(piece, cosine * progress.rms_per_step));
+  const double full = std::min(1 / cosine, kGainMax);
+  const double for_slowness = std::clamp(kSufficientAdvance / advance_max, 1.0, full);
+  return std::lerp(for_slowness, full, progress.drift);
 }
 
-// Applies O to `direction`. In an embedding table it changes only the rows at those offsets.
-void Precondition(const PieceState& piece, std::span<const size_t> table_rows, double rms_per_step,
-                  std::span<float> direction, Scratch* scratch) {
+// Applies g·O to `direction`. In an embedding table it changes only the rows at those offsets.
+void Precondition(const PieceState& piece, std::span<const size_t> table_rows,
+                  const Progress& progress, std::span<float> direction, Scratch* scratch) {
   const Piece& shape = piece.shape;
   if (!IsPretraining(RegimeOf(piece.peak)))
     return Orthogonalize(direction, shape.rows, shape.columns, scratch);
@@ -95,7 +120,7 @@ void Precondition(const PieceState& piece, std::span<const size_t> table_rows, d
   } else {
     PreconditionRows(direction, table_rows, shape.table_columns, scratch);
   }
-  const auto gain = static_cast<float>(OrthogonalGain(piece, plain, direction, rms_per_step));
+  const auto gain = static_cast<float>(OrthogonalGain(piece, plain, direction, progress));
   const CodeKernels& kernels = BestCodeKernels();
   if (shape.is_matrix) kernels.scale(gain, 0, direction.data(), direction.size());
   for (const size_t row : table_rows) kernels.scale(gain, 0, &direction[row], shape.table_columns);
@@ -120,6 +145,8 @@ void AddAdaptiveMomentum(const PieceState& piece, double memory_steps, ClippedMe
   const double rms_of_sum = Rms(sums.values);
   const double noise =
       rms_of_sum > 0 ? std::clamp(sums.rms / rms_of_sum, 1.0, std::sqrt(sums.replicas)) : 1;
+  const Progress progress = {.rms_per_step = rms_of_sum / sums.steps,
+                             .drift = Drift(piece, sums.values)};
 
   // `piece.momentum` is m per local step, hence the division by `sums.steps` here and the
   // multiplication below.
@@ -147,7 +174,7 @@ void AddAdaptiveMomentum(const PieceState& piece, double memory_steps, ClippedMe
           MomentumWeight(piece.signs, memory_steps) * (noise - 1) * sums.steps, piece.momentum,
           direction);
   if (orthogonal_share < 1) AddScaled(share * (1 - orthogonal_share), direction, step);
-  if (preconditions) Precondition(piece, table_rows, rms_of_sum / sums.steps, direction, scratch);
+  if (preconditions) Precondition(piece, table_rows, progress, direction, scratch);
   if (orthogonal_share > 0) AddScaled(share * orthogonal_share, direction, step);
 }
 

@@ -13,8 +13,8 @@
 // m is the momentum, which remembers τ steps. O orthogonalizes a matrix, or the trained rows of an
 // embedding table. w is 0 without noise and in fine-tuning, and otherwise 1. So replicas that agree
 // get their plain mean. b is about 1, and falls if the decay takes much of a weight within τ steps:
-// at so high a learning rate, more momentum is only more noise. In pretraining at a low learning
-// rate, O also lengthens p, until it advances at most as far as p in the direction of p.
+// at so high a learning rate, more momentum is only more noise. If a low learning rate limits a
+// pretraining, O also lengthens p, until it advances at most as far as p in the direction of p.
 //
 // Replicas at one site first send their updates to a *delegate*, which forwards only their *sum*.
 // A *consensus* is the exact average that a script requests, for example before it saves.

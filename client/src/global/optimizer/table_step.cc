@@ -4,7 +4,6 @@
 #include "client/src/global/optimizer/table_step.h"
 
 #include <cmath>
-#include <numeric>
 #include <vector>
 
 #include "client/src/global/optimizer/orthogonalize.h"
@@ -26,9 +25,7 @@ constexpr double kTrainedRowsShareMin = 0.9;
 
 bool IsTrainedRow(std::span<const float> update, std::span<const float> weights, double usual) {
   const double rms = Rms(update);
-  const double product =
-      std::transform_reduce(update.begin(), update.end(), weights.begin(), 0.0F) /
-      static_cast<double>(update.size());
+  const double product = MeanProduct(update, weights);
   return rms > kRowRmsMin * usual && -product <= kDecayCosineMin * rms * Rms(weights);
 }
 

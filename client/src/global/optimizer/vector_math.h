@@ -1,8 +1,9 @@
-// Operations on float vectors for the outer optimizer. They run the fastest kernels that this CPU
+// Operations on float vectors for the outer optimizer. Most run the fastest kernels that this CPU
 // supports. The spans of one call have the same size, and an output may be one of the inputs.
 #pragma once
 
 #include <cmath>
+#include <numeric>
 #include <span>
 
 #include "client/src/weights/code_kernels.h"
@@ -13,6 +14,11 @@ namespace weightmesh::client::global {
 inline double Rms(std::span<const float> values) {
   return std::sqrt(BestCodeKernels().sum_of_squares(values.data(), values.size()) /
                    static_cast<double>(values.size()));
+}
+
+// The dot product, divided by the size.
+inline double MeanProduct(std::span<const float> x, std::span<const float> y) {
+  return std::transform_reduce(x.begin(), x.end(), y.begin(), 0.0F) / static_cast<double>(x.size());
 }
 
 // sum = a·x + b·y

@@ -1,0 +1,110 @@
+// Tests the length of the outer optimizer's orthogonalized step (momentum.cc).
+//
+// Orthogonalizing an update levels its singular values, and keeps its norm. The result advances
+// less along the update than the update itself does. In pretraining, a *gain* makes up for that if
+// the learning rate is what limits the training.
+#include <gtest/gtest.h>
+
+#include <cmath>
+#include <vector>
+
+#include "client/src/global/format/regime.h"
+#include "client/src/global/optimizer/momentum.h"
+#include "client/src/global/optimizer/vector_math.h"
+
+namespace weightmesh::client::global {
+namespace {
+
+constexpr uint32_t kSide = 16;
+constexpr double kNoise = 1.21;       // enough disagreement that the whole step is orthogonalized
+constexpr double kMemorySteps = 1e9;  // keeps the momentum too small to add to the step
+// Values of the weights, beside which an update is a large change, or a tiny one.
+constexpr float kSmallWeight = 1;
+constexpr float kLargeWeight = 1e6;
+
+// The step, relative to the one that no orthogonalization would give.
+struct Ratios {
+  double length;
+  double advance;  // along the update
+};
+
+// A square matrix that two replicas train, with one local step between syncs.
+class Matrix {
+ public:
+  Matrix(Regime regime, float weight, bool is_table = false)
+      : shape_{.rows = kSide,
+               .columns = kSide,
+               .is_matrix = !is_table,
+               .table_columns = is_table ? kSide : 0},
+        weights_(shape_.size(), weight),
+        peak_(regime == Regime::kAdaptive ? 1 : PeakOf(regime)) {}
+
+  // Takes an outer step. The mean update is diagonal, with one singular value of 5 and the others
+  // 1. `shift` moves that diagonal, so updates with different shifts are orthogonal.
+  Ratios Sync(uint32_t shift) {
+    std::vector<float> update(shape_.size());
+    for (uint32_t row = 0; row < kSide; ++row)
+      update[row * kSide + (row + shift) % kSide] = row == 0 ? 5 : 1;
+    std::vector<float> sum(update.size()), step = update;
+    AddScaled(2, update, sum);
+    ClippedMean mean;
+    mean.values = step;
+    mean.training = {.values = sum, .rms = kNoise * Rms(sum), .steps = 2, .replicas = 2};
+    mean.replica_share = 0.5;
+    Scratch scratch;
+    AddAdaptiveMomentum({shape_, weights_, momentum_, signs_, peak_}, kMemorySteps, &mean, step,
+                        &scratch);
+    const double plain = std::sqrt(kNoise) * Rms(update);
+    return {.length = Rms(step) / plain,
+            .advance = MeanProduct(step, update) / Rms(update) / plain};
+  }
+
+ private:
+  const Piece shape_;
+  const std::vector<float> weights_;
+  std::vector<float> momentum_ = std::vector<float>(shape_.size());
+  LearningRateSigns signs_;
+  float peak_;  // encodes the regime. A measured 1 makes the adaptive one orthogonalize.
+};
+
+void ExpectNoGain(const Ratios& step) {
+  EXPECT_NEAR(step.length, 1, 1e-4);
+  EXPECT_LT(step.advance, 0.95);
+}
+
+void ExpectFullGain(const Ratios& step) {
+  EXPECT_GT(step.length, 1.05);
+  EXPECT_NEAR(step.advance, 1, 1e-4);
+}
+
+TEST(OrthogonalGain, AMatrixThatKeepsItsDirectionAdvancesAsFarAsThePlainStep) {
+  Matrix matrix(Regime::kPretraining, kSmallWeight);
+  ExpectNoGain(matrix.Sync(/*shift=*/0));  // it has no earlier direction yet
+  ExpectFullGain(matrix.Sync(/*shift=*/0));
+}
+
+TEST(OrthogonalGain, EndsWhenTheMatrixChangesItsDirection) {
+  Matrix matrix(Regime::kPretraining, kSmallWeight);
+  for (int sync = 0; sync < 3; ++sync) matrix.Sync(/*shift=*/0);
+  for (uint32_t shift = 1; shift < 4; ++shift) ExpectNoGain(matrix.Sync(shift));
+}
+
+TEST(OrthogonalGain, AMatrixThatChangesSlowlyGetsItInAnyDirection) {
+  Matrix matrix(Regime::kPretraining, kLargeWeight);
+  for (uint32_t shift = 0; shift < 3; ++shift) ExpectFullGain(matrix.Sync(shift));
+}
+
+TEST(OrthogonalGain, AnOutputLayerGetsNoneForKeepingItsDirection) {
+  Matrix table(Regime::kPretraining, kSmallWeight, /*is_table=*/true);
+  for (int sync = 0; sync < 3; ++sync) ExpectNoGain(table.Sync(/*shift=*/0));
+}
+
+TEST(OrthogonalGain, TheAdaptiveRegimeHasNone) {
+  for (const float weight : {kSmallWeight, kLargeWeight}) {
+    Matrix matrix(Regime::kAdaptive, weight);
+    for (int sync = 0; sync < 3; ++sync) ExpectNoGain(matrix.Sync(/*shift=*/0));
+  }
+}
+
+}  // namespace
+}  // namespace weightmesh::client::global
