@@ -14,7 +14,7 @@ Another start follows if a machine leaves before the first step, if a rank reque
 the script fails before its first step while it lacks checkpoint files. The agent and its ranks
 share a temporary folder, in which an empty file (a `*_MARK`) serves as a flag.
 
-Three helpers carry the state that the decisions here read:
+Three objects carry the state that the decisions here read:
 
 - `_daemon` is the connection to the daemon. Its `has_begun` is true once the ranks have begun the
   first step of this start, and `present` has the node ranks of the machines that are still there.
@@ -23,6 +23,7 @@ Three helpers carry the state that the decisions here read:
 - `_plan` has the user's options, such as --node-rank and --nproc-per-node.
 
 Restart and TransferError lead to another start. Stop ends the agent with a message for the user.
+Each wait for the daemon or the ranks goes through `_poll`, which may raise Restart, Stop or _Ended.
 """
 
 from __future__ import annotations
@@ -117,15 +118,16 @@ class Agent:
         self._name = os.environ.get("WEIGHTMESH_REPLICA_PREFIX") or socket.gethostname()
         path = os.environ["WEIGHTMESH_SOCKET"]
         self._daemon = DaemonClient(path, _names.run_id(), self._name, self._poll)
+        # The processes of this start. The group is false until one of them has been started.
         self._ranks = WorkerGroup()
         self._after_ranks = contextlib.ExitStack()  # clean-up that must wait for the ranks' exit
-        self._signal = 0  # the signal that is ending the agent, or 0
+        self._ending_signal = 0  # the signal that is ending the agent, or 0
         self._is_evicted = False  # an operator has evicted this machine, and it is the job's last
         self._folder = ""  # the temporary folder of the present start
         self._checkpoints = CheckpointCopy(command, lambda: self._poll([], 0))
         self._restarts = _Restarts(int(os.environ.get("WEIGHTMESH_RESTART_COUNT", 0)))
         # A decoy at MASTER_PORT. Only a rank without our hooks connects to it, which is an error.
-        self._master = socket.create_server((LOOPBACK, 0))
+        self._decoy = socket.create_server((LOOPBACK, 0))
 
     def run(self) -> int:
         """Starts the script as often as needed, and returns the agent's exit code."""
@@ -140,7 +142,7 @@ class Agent:
         except _Ended as ended:
             code: int = ended.args[0]
             return code if code >= 0 else 128 - code  # a signal N gives 128 + N, as in a shell
-        if not self._signal:
+        if not self._ending_signal:
             self._checkpoints.mark_finished()
         return 0
 
@@ -157,14 +159,15 @@ class Agent:
             except _Ended:
                 # A failure is final, unless it came before the first step on a machine that has not
                 # got the last checkpoint.
-                if self._daemon.has_begun or self._signal or not self._checkpoints.lacks_files:
+                has_failed_early = not (self._daemon.has_begun or self._ending_signal)
+                if not (has_failed_early and self._checkpoints.lacks_files):
                     raise
                 say("the script may have missed its last checkpoint, and starts again with a copy")
                 self._checkpoints.insist()
                 restarts = True
             finally:
                 self._daemon.socket.close()  # the other machines go on at once
-                self._end_ranks(at_once=restarts)
+                self._end_ranks(for_restart=restarts)
                 self._after_ranks.close()
         return restarts
 
@@ -175,6 +178,7 @@ class Agent:
             raise ValueError(
                 f"the node rank is {plan.node_rank}: it must be below --nnodes {nnodes}"
             )
+        # Without --nproc-per-node, node rank 0 takes torchrun's default and the others follow it.
         wanted = plan.nproc_per_node or ("1" if plan.node_rank == 0 else _AS_THE_OTHERS)
         self._daemon.enter(
             nnodes, _count_ranks(wanted), plan.node_rank, self._checkpoints.saved_step()
@@ -256,6 +260,7 @@ class Agent:
         except Handover:
             raise Stop("each rank starts torchrun again. Give torchrun the script itself") from None
         self._daemon.socket.close()  # the other machines need not wait for the command's rest
+        # The command may go on after its torchrun has returned, so it is now the process to watch.
         self._ranks = WorkerGroup([command])
         while not self._ranks.is_done:
             self._poll([])
@@ -263,7 +268,7 @@ class Agent:
     def _run_ranks(self, workers: Workers, node: NodeInfo) -> None:
         """Starts the local ranks, and serves them until all have exited with 0."""
         folder = self._folder
-        agent = AgentInfo(self._name, folder, self._master.getsockname()[1], self._restarts.count)
+        agent = AgentInfo(self._name, folder, self._decoy.getsockname()[1], self._restarts.count)
         with contextlib.closing(Hub(folder, self._daemon, node)) as hub:
             for k in range(workers.size):
                 self._ranks.start(k, workers, rank_environment(k, node, agent, workers.environment))
@@ -280,7 +285,7 @@ class Agent:
         while not self._ranks.is_done:
             hub.serve(self._poll, self._ranks.succeeded)
             # No rank has connected to the hub, but one has connected to the decoy.
-            if not hub.is_used and select.select([self._master], [], [], 0)[0]:
+            if not hub.is_used and select.select([self._decoy], [], [], 0)[0]:
                 raise Stop(
                     "the script connects to MASTER_ADDR by itself, which --ddp does not serve. Use "
                     "init_process_group, keep PYTHONPATH, and start Python without -E or -I"
@@ -288,18 +293,18 @@ class Agent:
         # FINISH is the machines' exit barrier. The agent enters it for its ranks, unless they have
         # done so themselves, or never reached the daemon, or are ending on a signal.
         last = hub.last_forwarded
-        if last is not None and last.op != Op.FINISH and not self._signal:
+        if last is not None and last.op != Op.FINISH and not self._ending_signal:
             self._daemon.request(last._replace(op=Op.FINISH, value=b""))
 
     def _on_signal(self, number: int, frame: object) -> None:
         """The signal handler. Notes a signal that ends the job, and forwards some to the ranks."""
-        is_last = self._daemon.has_begun and len(self._daemon.present) == 1
-        if is_last and not self._is_evicted and _trainer_events.is_evicted():
+        is_last_machine = self._daemon.has_begun and len(self._daemon.present) == 1
+        if is_last_machine and not self._is_evicted and _trainer_events.is_evicted():
             # No other machine has the model, so `_poll` raises Stop, and the ranks save it first.
             self._is_evicted = True
             return
         if number not in (signal.SIGUSR1, signal.SIGUSR2):
-            self._signal = number
+            self._ending_signal = number
         with contextlib.suppress(OSError):
             if self._ranks:
                 # The ranks pass this flag on, so that all machines learn why the script ends.
@@ -319,19 +324,20 @@ class Agent:
             raise Restart
         if failure := self._ranks.poll():
             k, code = failure
-            if len(self._ranks) > 1 and code != JOB_IS_OVER and not self._signal:
+            if len(self._ranks) > 1 and code != JOB_IS_OVER and not self._ending_signal:
                 say(f"local rank {k} {describe_end(code)}, so all ranks of its machine end")
             raise _Ended(code)
-        # After a signal, the agent ends as soon as no rank runs.
-        if self._signal and self._ranks.is_done:
-            raise _Ended(0 if self._ranks else -self._signal)
+        # After a signal, the agent ends as soon as no rank runs. If ranks were started, they have
+        # all exited with 0. Otherwise the signal itself is the result.
+        if self._ending_signal and self._ranks.is_done:
+            raise _Ended(0 if self._ranks else -self._ending_signal)
         return ready
 
-    def _end_ranks(self, at_once: bool) -> None:
+    def _end_ranks(self, for_restart: bool) -> None:
         """Ends the ranks. After a signal they get longer, because they may be saving."""
-        may_save = self._signal or Path(self._folder, SAVE_MARK).exists()
+        may_save = self._ending_signal or Path(self._folder, SAVE_MARK).exists()
         seconds_to_sigterm = CHECKPOINT_GRACE_SECONDS if may_save else _SAME_END_SECONDS
-        if at_once:
+        if for_restart:
             seconds_to_sigterm = _SAME_END_SECONDS if self._daemon.has_begun else 0
             # A rank that has requested the restart exits when this file disappears.
             Path(self._folder, RESTART_REQUEST).unlink(missing_ok=True)

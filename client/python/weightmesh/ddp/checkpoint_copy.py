@@ -10,6 +10,9 @@ do this before each start of the script:
 3. Machines whose stamps differ get the files that the script is likely to read, under the same
    names. On a shared disk nothing differs, and nothing is copied.
 
+A *start* is one launch or restart of the script, and a *job* is a series of starts that resume from
+each other.
+
 A ScriptSave is one entry of the record: the files that the script wrote at one step. The *last
 checkpoint* is the newest save with an optimizer's state, or else the newest save. The record's
 `received` has the stamps of the files that earlier copies have put on this disk.
@@ -101,41 +104,37 @@ class CheckpointCopy:
             expects_resume=expects_resume,
         )
         reports = [_Report(*each) for each in gather(list(own))]
-        # The job is that of the lowest machine with a checkpoint. Saves of other jobs do not count.
-        job = next((each for each in reports if each.position), reports[0]).job
-        source = max(
-            range(len(reports)), key=lambda k: (reports[k].job == job, reports[k].position)
-        )
+        job, source = _find_job_and_source(reports)
         restart_count = max(each.restart_count for each in reports)
         info = self.without_copy(job, start=0, restart_count=restart_count)
-        if not reports[source].position:
+        if not reports[source].position:  # no machine has a checkpoint
             return info
 
         is_source = node_rank == source
         insists = any(each.insists for each in reports)
+        # The source broadcasts all its recorded files, and the saves that are worth a copy.
         offer, saves = gather(self._make_offer(record, insists) if is_source else None)[source]
         chosen = [ScriptSave(*each) for each in saves]
         # Some scripts save on each machine, which then keeps its own optimizer state.
         own_files: set[str] = set()
         if last is not None and reports[node_rank].has_same_save(reports[source]):
             own_files = {x for x in last.files if x not in record.received and stamp_of(x)}
-        # This machine needs `differing`, and some machine needs `lacking`. Of those, only the files
-        # of the chosen saves are `copied`.
-        differing = [x for x in offer if x not in own_files and _describe(x) != offer[x]]
-        by_node = gather(differing)
-        lacking = {name for each in by_node for name in each}
-        copied = lacking.intersection(name for each in chosen for name in each.files)
+        lacking_here = [x for x in offer if x not in own_files and _describe(x) != offer[x]]
+        lacking_by_node = gather(lacking_here)
+        lacking_anywhere = {name for each in lacking_by_node for name in each}
+        to_copy = lacking_anywhere.intersection(name for each in chosen for name in each.files)
         # No save was chosen, because the script seemed to begin a new job.
-        self.lacks_files = bool(differing) and not chosen
+        self.lacks_files = bool(lacking_here) and not chosen
 
-        files = {name: offer[name] for name in sorted(copied)}
-        nodes = {source, *(k for k, each in enumerate(by_node) if copied.intersection(each))}
+        files = {name: offer[name] for name in sorted(to_copy)}
+        receivers = {k for k, each in enumerate(lacking_by_node) if to_copy.intersection(each)}
+        nodes = {source, *receivers}
         if files:
             # All machines use the source's random number as the id of the transfer.
             transfer_id = gather(secrets.randbits(63) + 1)[source]
             if node_rank in nodes:
                 participants = transfer_id, len(nodes)
-                self._copy(files, set(differing), record, participants, chosen[-1].step)
+                self._copy(files, set(lacking_here), record, participants, chosen[-1].step)
         if not is_source and (files or record.received):
             self._update_record(record, job, chosen, offer)
         start, step = reports[source].position
@@ -144,7 +143,7 @@ class CheckpointCopy:
         return info._replace(
             start=start + 1,
             expected_step=step if any(each.expects_resume for each in reports) else 0,
-            uncopied=sorted(lacking - copied) if is_source else [],
+            uncopied=sorted(lacking_anywhere - to_copy) if is_source else [],
         )
 
     def _make_offer(self, record: SaveRecord, insists: bool) -> tuple[_Offer, list[ScriptSave]]:
@@ -194,15 +193,16 @@ class CheckpointCopy:
             # `drafts` are the received files, still under temporary names. Another agent with the
             # same disk may have been faster.
             to_write = [x for x in (*transfer.drafts, *links) if _describe(x) != files[x]]
-            to_keep = [
+            # Existing files that no earlier copy has put here are this machine's own.
+            aside = [
                 x for x in to_write if os.path.lexists(x) and stamp_of(x) != record.received.get(x)
             ]
             # A truncated file must not destroy a whole one either.
-            to_keep += [x for x in transfer.drafts if x not in to_keep and transfer.is_cut_short(x)]
-            to_keep = [x for x in to_keep if not os.path.islink(x)]
-            if to_keep:
-                kept = keep_files(to_keep, self._record_path, self._folder)
-                say(f"this machine's own {to_keep[0]} has other content, and is kept in {kept}")
+            aside += [x for x in transfer.drafts if x not in aside and transfer.is_cut_short(x)]
+            aside = [x for x in aside if not os.path.islink(x)]
+            if aside:
+                kept = keep_files(aside, self._record_path, self._folder)
+                say(f"this machine's own {aside[0]} has other content, and is kept in {kept}")
             for name in to_write:
                 if name in links:
                     _link(name, links[name])
@@ -220,12 +220,14 @@ class CheckpointCopy:
         self, record: SaveRecord, job: int, chosen: list[ScriptSave], offer: _Offer
     ) -> None:
         """Notes the received saves, and removes the copies whose originals are gone."""
+        # A file that has changed since its copy now counts as this machine's own.
         record.received = {k: x for k, x in record.received.items() if stamp_of(k) == x}
         if record.received and not offer:  # the user has removed the originals, to start over
             kept = keep_files(record.received, self._record_path, self._folder)
             say(f"the job's checkpoints are gone, so this machine's copies have moved to {kept}")
             record.received = {}
-        # The script removes its old checkpoints only on the machine that writes them.
+        # The script removes its old checkpoints only on the machine that writes them. Their copies
+        # are removed here, but only if a chosen save still exists to take their place.
         has_newer = any(name in offer for save in chosen for name in save.files)
         outdated = record.received.keys() - offer.keys() if has_newer else ()
         for name in outdated:
@@ -236,6 +238,16 @@ class CheckpointCopy:
         for save in chosen:
             record.add(job, save)
         record.write(self._record_path)
+
+
+def _find_job_and_source(reports: list[_Report]) -> tuple[int, int]:
+    """Returns the job's number, and the node rank of the machine with that job's newest save.
+
+    The job is that of the lowest machine with a checkpoint. Saves of other jobs do not count.
+    """
+    job = next((each for each in reports if each.position), reports[0]).job
+    source = max(range(len(reports)), key=lambda k: (reports[k].job == job, reports[k].position))
+    return job, source
 
 
 def _record_path(command: Sequence[str]) -> str:

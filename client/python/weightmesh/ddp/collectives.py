@@ -104,10 +104,11 @@ class Collectives:
         self._common_sites: set[int] = set()
         # A late machine gets these results in place of those of its own calls.
         self.recording: Recording = {}
-        self._recording_room = _RECORDED_BYTES_MAX
+        self._recording_room = _RECORDED_BYTES_MAX  # the bytes that are left; 0 ends the recording
         # Returns this rank's data for the gather after the one at a site; empty if it is unknown.
         self.predict_next_gather: Callable[[CallSite], bytes] = lambda site: b""
-        # The result of that next gather, by its number and by the data that this rank predicted.
+        # At most one entry: the result of that next gather. Its key is the count of collectives at
+        # which the gather is expected, and the data that this rank has predicted.
         self._predicted: dict[tuple[int, bytes], list[Buffer]] = {}
 
     def stop_recording(self) -> None:
@@ -131,6 +132,7 @@ class Collectives:
         # the data that it predicted.
         if is_predictable and (key := (self._agent.collective_count, bytes(data))) in predicted:
             return predicted[key]
+        # The predicted data travels in front of this call's, and is split off again below.
         next_data = self.predict_next_gather(call.site)
         values = self._assemble(call, next_data + data if next_data else data, select)
         # A barrier has no data, so an absent rank does not change its result.
@@ -189,13 +191,14 @@ class Collectives:
         return {k // size: json.loads(bytes(x)) for k, x in values.items() if k % size == 0}
 
     def _assemble(self, call: _Call, data: Buffer, select: Selector) -> dict[int, Buffer]:
+        """Runs a whole collective of the script, and returns the selected bytes by rank."""
         return self._join_pieces(self._stream(call, data), data, select)
 
     def _join_pieces(
         self, stream: Iterator[_Pieces], data: Buffer, select: Selector
     ) -> dict[int, Buffer]:
         """Returns the selected bytes of the ranks that were present throughout."""
-        kept: dict[int, tuple[range, bytearray]] = {}
+        kept: dict[int, tuple[range, bytearray]] = {}  # by rank: the selected range and its bytes
         for offset, sizes, values in stream:
             for rank, piece in values.items():
                 if offset == 0:
@@ -208,6 +211,7 @@ class Collectives:
                     part = piece[max(wanted.start - offset, 0) : max(wanted.stop - offset, 0)]
                     start = max(offset - wanted.start, 0)
                     buffer[start : start + len(part)] = part
+        # `values` is now the last piece, so it lacks the ranks that have died on the way.
         whole: dict[int, Buffer] = {rank: kept[rank][1] for rank in values if rank in kept}
         # If no rank was present throughout, this rank's own data is all there is.
         return whole or {self._agent.rank: data[select(bytes(data[:_PIECES_BYTES]))]}
@@ -223,18 +227,25 @@ class Collectives:
             return
         for pieces in self._exchange(call, data):
             yield pieces
-        # Only small results are recorded. Of a broadcast, one value is enough.
-        is_one_piece = pieces.offset == 0
+        is_one_piece = pieces.offset == 0  # the last piece is also the first
         if is_one_piece and self._recording_room and not self._stays_local(call):
-            kept = [(rank, value) for rank, value in pieces.values.items() if value]
-            kept = kept[:1] if call.description.startswith("broadcast") else kept
-            size = sum(len(value) + _RECORDED_OVERHEAD_BYTES for _, value in kept)
-            if 0 < size <= self._recording_room:
-                self._recording_room -= size
-                self.recording.setdefault(call_hash, []).append(dict(kept))
+            self._record(call, call_hash, pieces.values)
+
+    def _record(self, call: _Call, call_hash: int, values: Mapping[int, bytes]) -> None:
+        """Keeps a result for late machines, if it has any data and there is room for it."""
+        kept = [(rank, value) for rank, value in values.items() if value]
+        if call.description.startswith("broadcast"):  # one value is enough
+            kept = kept[:1]
+        size = sum(len(value) + _RECORDED_OVERHEAD_BYTES for _, value in kept)
+        if 0 < size <= self._recording_room:
+            self._recording_room -= size
+            self.recording.setdefault(call_hash, []).append(dict(kept))
 
     def _stays_local(self, call: _Call) -> bool:
-        """A late machine's setup cannot involve the others, because they are training already."""
+        """Whether the call involves no other machine.
+
+        That includes all of a late machine's setup, because the others are training already.
+        """
         return self._agent.is_joining or call.is_machine_local
 
     def _exchange(self, call: _Call, data: Buffer) -> Iterator[_Pieces]:
@@ -275,15 +286,16 @@ class Collectives:
             # A rank that has missed one piece is left out from then on, as its data has a gap.
             values = {k: x for k, x in received.items() if k in values} or {agent.rank: piece}
             yield _Pieces(offset, sizes, values)
-        if op == Op.ALL_GATHER:
-            steps = {each.step for each in headers.values()}
-            # Under PyTorch's Join, different step counts are expected.
-            if len(steps) > 1 and not own.may_be_uneven:
-                self._reports.on_uneven_steps(call.place, min(steps), max(steps))
-            # All ranks continue with the highest count, so that their steps match again.
-            agent.passes.on_collective(max(steps))
+        if op == Op.LOCAL_GATHER:
+            return
+        steps = {each.step for each in headers.values()}
+        # Under PyTorch's Join, different step counts are expected.
+        if len(steps) > 1 and not own.may_be_uneven:
+            self._reports.on_uneven_steps(call.place, min(steps), max(steps))
+        # All ranks continue with the highest count, so that their steps match again.
+        agent.passes.on_collective(max(steps))
         # Report slow calls to the user. The wait for a rank that has died is not the call's fault.
-        if op == Op.ALL_GATHER and len(values) == agent.world_size:
+        if len(values) == agent.world_size:
             cost = min(each.waited_seconds for each in headers.values())
             self._reports.on_wait(call.place, time.monotonic() - began, cost)
 
@@ -316,23 +328,30 @@ class Collectives:
             headers[rank], values[rank] = Header.decode(value)
         # The calls must be of the same kind, at matching steps and lines of the script.
         if error := matching.find_mismatch({**headers, self._agent.rank: own}):
-            # Late machines are judged by the ranks that have been there from the start.
-            original = {rank: each for rank, each in headers.items() if not each.is_late}
-            if self._agent.rank not in headers:
-                raise RuntimeError(error)  # the others have gone on, and keep the model
-            if not original or matching.find_mismatch(original):
-                self._agent.passes.on_collective(max(each.step for each in headers.values()))
-                self._fail(error)
-            # Only late machines differ. They must not end the others, so they are left out.
-            first = original[min(original)]
-            headers = {k: x for k, x in headers.items() if matching.belong_together(x, first)}
-            if self._agent.rank not in headers:
-                raise RuntimeError(error)
+            headers = self._without_late_mismatches(headers, error)
         # Remember a line that all ranks have used together. If they later call from two such lines,
         # they are making two different collectives.
         if [each.site for each in headers.values()] == [own.site] * self._agent.world_size:
             self._common_sites.add(own.site)
         return headers, {rank: values[rank] for rank in headers}
+
+    def _without_late_mismatches(self, headers: dict[int, Header], error: str) -> dict[int, Header]:
+        """Handles calls that do not match. Returns the headers of the ranks that may go on.
+
+        A late machine must not end the job. So if the ranks that have been there from the start
+        agree, only the others raise `error`. Otherwise all ranks save the model and raise it.
+        """
+        if self._agent.rank not in headers:
+            raise RuntimeError(error)  # the others have gone on, and keep the model
+        original = {rank: each for rank, each in headers.items() if not each.is_late}
+        if not original or matching.find_mismatch(original):
+            self._agent.passes.on_collective(max(each.step for each in headers.values()))
+            self._fail(error)
+        first = original[min(original)]
+        agreeing = {k: x for k, x in headers.items() if matching.belong_together(x, first)}
+        if self._agent.rank not in agreeing:
+            raise RuntimeError(error)
+        return agreeing
 
     def _with_stand_ins(self, call: _Call, values: Mapping[int, Buffer]) -> list[Buffer]:
         """Returns one value for each rank of the job, with copies in place of the missing ones.

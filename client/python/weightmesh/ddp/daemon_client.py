@@ -137,8 +137,8 @@ class DaemonClient:
         self._world = int(hashlib.sha256(run_id.encode(errors="replace")).hexdigest()[:16], 16)
         # A restarted daemon learns the state of the job from these three.
         self._membership = b""  # the daemon's bytes, which begin with a Membership
-        self.present: tuple[int, ...] = ()
-        self._begin: Request | None = None
+        self.present: tuple[int, ...] = ()  # the node ranks of the machines that are still there
+        self._begin: Request | None = None  # the BEGIN request of this start, once it is made
         self._saved_step = 0  # of the checkpoint on this disk
         self.socket = socket.socket(socket.AF_UNIX)
         self.run_info = b""  # the run's settings, which the daemon gives to a late machine
@@ -162,7 +162,7 @@ class DaemonClient:
         """
         # Free node ranks go out in the order of the ids. So each start of the same machines gives
         # them the same ranks, and they find the files that those ranks have written.
-        # The upper 23 bits of an id are therefore a hash of the host and the folder.
+        # An id therefore has a 23-bit hash of the host and the folder above its 40 random bits.
         order = zlib.crc32(os.fsencode(f"{socket.gethostname()} {os.getcwd()}")) >> 9
         member_id = (order << 40) + secrets.randbits(40) + 1
         membership = Membership(
@@ -245,16 +245,17 @@ class DaemonClient:
             self._membership = reader.string()
             self.present = tuple(reader.number(4) for _ in range(reader.number(8)))
             text = reader.string()
-            if kind >= _REFUSED:
+            if kind >= _REFUSED:  # includes _NO_PLACE
                 # The exit code JOB_IS_OVER tells a supervisor not to start this machine again.
                 raise Stop(text.decode(errors="replace"), JOB_IS_OVER if kind == _NO_PLACE else 1)
-            if kind != _NOTICE:
-                self.run_info = text or self.run_info
-                count = reader.number(8)
-                values = {reader.number(4): reader.string() for _ in range(count)}  # by node rank
-                may_restart = bool(reader.number(8))
-                return Reply(kind == _INTERRUPT, key, self.present, values, may_restart)
-            say(text.decode(errors="replace"))
+            if kind == _NOTICE:
+                say(text.decode(errors="replace"))
+                continue
+            self.run_info = text or self.run_info
+            count = reader.number(8)
+            values = {reader.number(4): reader.string() for _ in range(count)}  # by node rank
+            may_restart = bool(reader.number(8))
+            return Reply(kind == _INTERRUPT, key, self.present, values, may_restart)
 
     def _receive(self) -> Reader:
         """Returns the next reply's payload. Raises Stop if the daemon rejects the connection."""

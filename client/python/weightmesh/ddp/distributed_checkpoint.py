@@ -140,16 +140,16 @@ class _Writer:
         agent, entries = self._rank.agent, dict(_entries(tree))
         # Only the hashes of the keys are sent, to find the entries that all ranks have.
         common = set.intersection(*self._all_gather(set(map(_hash, entries))).values())
-        own = self._all_gather(
+        extra_by_rank = self._all_gather(
             {k: x for k, x in entries.items() if _hash(k) not in common and not _is_sharded(x)}
         )
         known = self._own_entries.setdefault(min(common, default=b""), {})
-        known.update(own)
+        known.update(extra_by_rank)
         whole = tree
         for of_rank in known.values():
             for path in of_rank.keys() - entries.keys():
                 whole = _with_entry(whole, path, of_rank[path])
-        writer, result = min(own), None
+        writer, result = min(extra_by_rank), None  # every present rank has a key
         # The first rank of the group with which this rank would write.
         first_of_own_writers = agent.rank - agent.local_rank if is_sharded else agent.rank
         if writer == first_of_own_writers:

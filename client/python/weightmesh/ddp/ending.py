@@ -9,19 +9,17 @@ All machines must save, stop or restart at the same step, although they may be s
 3. If that plan needs a write, all ranks average their weights and write at the first step that none
    of them has reached yet. Otherwise they carry it out at once.
 
-transformers and Lightning write their own checkpoint. For any other loop the Rescue writes the
-model's state_dict. It also does that periodically while rank 0, which usually saves, is lost.
-Signals are left to the script, as under torchrun.
-
-`agent` is this rank's connection to the process that replaces torchrun on its machine. It knows the
-rank's place in the job, and reaches the other machines.
+transformers and Lightning (`loop.is_framework`) write their own checkpoint. For any other loop the
+Rescue writes the model's state_dict to the *rescue file*. It also does that periodically while rank
+0, which usually saves, is lost. `rescue.stands_in()` is true on the rank that writes then. Signals
+are left to the script, as under torchrun.
 
 `at_step_barrier` is called before each step. During every vote, also one for an ordinary average,
-the Voter calls `_propose` and then `_on_proposals`. `at_run_end` and `close` come last.
+the Voter calls `_propose` and then `_on_proposals`. `at_run_end` and `close` come when the *run*,
+the time during which the machines sync, ends.
 
-`files` observes the checkpoints that the script writes itself, and `files.last` is the newest.
-`loop.is_framework` means transformers or Lightning. `rescue.stands_in()` is true on the lowest
-present rank while rank 0 is lost.
+`agent` is the connection to the process that replaces torchrun on this machine. `files` observes
+the checkpoints that the script writes itself, and `files.last` is the newest.
 """
 
 from __future__ import annotations
@@ -75,16 +73,18 @@ class Ending:
         alone = Ranks()
         alone.rank = agent.local_rank
         self._controller = Controller(alone, replica, _RESCUE_INTERVAL)
+        # `close` takes these references back.
         rescue.writes = self._controller.writes
         averager.voter.propose, averager.voter.on_proposals = self._propose, self._on_proposals
-        # An empty SavePlan means "nothing to do". The own plan is set only during a vote.
-        self._own_plan = self._agreed_plan = SavePlan()
+        # An empty SavePlan means "nothing to do".
+        self._own_plan = SavePlan()  # what `_propose` sends; set only during the vote of `_decide`
+        self._agreed_plan = SavePlan()  # the result of a vote, until `at_step_barrier` executes it
         self._agreed_step = 0  # at which the agreed plan is due, counted as Passes.step
         self._signalled_step = -1  # of the last vote in which some machine had got a signal
 
     def at_step_barrier(self) -> None:
         """Carries out the agreed plan if its step has come. Without one, it asks the Controller."""
-        has_saved = self._files.end_step()
+        has_saved = self._files.end_step()  # also begins a new list of the script's written files
         if self._files.last is not None and self._agent.rank == 0:
             self._agent.saved_step = self._files.last.step
         if not self._has_agreed_plan():
@@ -119,14 +119,15 @@ class Ending:
         agent, controller, writes = self._agent, self._controller, self._controller.writes
         # A script's own loop resumes only from its own checkpoints, which need rank 0's machine.
         script_saves = not self._loop.is_framework and agent.present_nodes[0] == 0
-        # This step has had an average, and the last write was long enough ago.
+        # A rescue write is due before its interval is over if it is the first one, or if this step
+        # has had an average and the last write was long enough ago.
         is_cheap = self._averager.has_averaged and writes.age() > _PAUSES_PER_WRITE * writes.seconds
+        rescues_early = self._rescue.stands_in() and (is_cheap or not self._rescue.has_stood_in)
         plan = controller.decide(
             Boundary.AFTER_STEP,
             # The operator's stop may be one that waits for the script's next checkpoint.
             at_next_save=self._replica.stops_at_next_save,
-            # Asks for a rescue write before the interval is over.
-            is_outdated=self._rescue.stands_in() and (is_cheap or not self._rescue.has_stood_in),
+            is_outdated=rescues_early,
             script_saves=script_saves,
             script_has_saved=script_saves and has_saved and agent.rank == 0,
             # All lost machines are back, and wait for a restart. One rank proposes it.
@@ -135,9 +136,10 @@ class Ending:
         # An exit, a restart or an operator's checkpoint concerns all machines. A periodic rescue
         # write concerns only this one, and under FSDP2 waits until the local ranks' shards are in.
         operator_wants_checkpoint = controller.events.checkpoint and not controller.events.stop
-        if plan.sequel or (plan.write and operator_wants_checkpoint):
+        ends_script = bool(plan.sequel)  # a stop or a restart
+        if ends_script or (plan.write and operator_wants_checkpoint):
             self._own_plan = plan._replace(averages=bool(plan.write))
-            self._averager.voter.hold_vote()
+            self._averager.voter.hold_vote()  # calls `_propose` and `_on_proposals`
             self._own_plan = SavePlan()
         elif plan.write and self._rescue.stands_in() and self._rescue.request_shards():
             controller.write(plan, *self._rescue.prepare_in_background())
@@ -163,14 +165,15 @@ class Ending:
         """
         if any(each.has_signal for each in proposals.values()):
             self._signalled_step = self._agent.passes.step
-        if 0 in proposals and proposals[0].saved_step:
+        rank_0_has_saved = 0 in proposals and proposals[0].saved_step != 0
+        if rank_0_has_saved:
             self._follow_saves(proposals)
         # A stop takes precedence over a restart, and both over a plain checkpoint.
         chosen = max(proposals.values(), key=lambda x: (x.sequel == Sequel.STOP, x.sequel, x.write))
         plan = SavePlan(
             averages=bool(chosen.write), write=WriteKind(chosen.write), sequel=Sequel(chosen.sequel)
         )
-        if next_step is None or self._has_agreed_plan():
+        if next_step is None or self._has_agreed_plan():  # an earlier plan is carried out first
             return
         if plan.write:
             self._agreed_plan, self._agreed_step = plan, next_step
@@ -215,7 +218,7 @@ class Ending:
     def _carry_out(self, plan: SavePlan, save: Callable[[], Saved]) -> None:
         """Calls save() if the plan has a write. Then it returns, exits or restarts the script."""
         self._controller.write(plan, lambda _: save())
-        self._files.end_step()
+        self._files.end_step()  # so that the next step does not take this write for the script's
         # `conclude` raises SystemExit for a stop, and returns True for a restart.
         if self._controller.conclude(plan.sequel, lambda _: self._announce(plan), self._release):
             self._release()

@@ -84,8 +84,10 @@ class FsdpHooks:
         # Each sharded module, with the default process group under which it was made. The script
         # may have destroyed that group since.
         self._modules: weakref.WeakKeyDictionary[Module, object] = weakref.WeakKeyDictionary()
-        self._searched_at = -1  # Models.optimizer_count at the last search for trained models
-        self._gathers = False  # a forward pass needs the other ranks of the machine
+        # The number of the script's optimizers when `_find_trained_models` last ran. A new
+        # optimizer, or the value -1, makes the next training pass run it again.
+        self._optimizer_count_at_search = -1
+        self._has_shards_on_other_ranks = False  # a forward pass then gathers within the machine
         self._outermost: Module | None = None  # of the modules that are in a forward pass
         rank.models.has_fsdp = True
         self._hook_setup()
@@ -106,7 +108,7 @@ class FsdpHooks:
                 own = mesh
             else:
                 own, named["dp_mesh_dims"] = self._meshes.as_hsdp(mesh, dims)
-        # A number here is a count of ranks, which cannot exceed that of the new mesh.
+        # An int here, unlike a bool, is a count of ranks. It cannot exceed that of the new mesh.
         size = named.get("reshard_after_forward")
         if type(size) is int and size > own.size():
             named["reshard_after_forward"] = True
@@ -129,7 +131,7 @@ class FsdpHooks:
             inner(state, modules, *rest, **named)
             self._modules.update(dict.fromkeys(modules, dist.group.WORLD))
             # Makes the next forward pass search for trained models.
-            self._searched_at = -1
+            self._optimizer_count_at_search = -1
             # FSDP's own hook misses an exception, and a call of one module of a list.
             for each in modules:
                 each.register_forward_hook(after_forward, always_call=True)
@@ -138,7 +140,7 @@ class FsdpHooks:
         def find_shards(inner: Function, info: Any) -> None:
             inner(info)
             self._meshes.check_shards(info.shard_process_group)
-            self._gathers |= info.shard_process_group.size() > 1
+            self._has_shards_on_other_ranks |= info.shard_process_group.size() > 1
 
         @internals.FSDP_FIND_REPLICAS.around
         def find_replicas(inner: Function, info: Any) -> None:
@@ -196,15 +198,15 @@ class FsdpHooks:
         if torch.is_grad_enabled():
             # An unfrozen parameter or a new optimizer may mean that more parameters are trained.
             has_thawed = any(each.requires_grad for each in unit.frozen)
-            if has_thawed or self._searched_at != rank.models.optimizer_count:
+            if has_thawed or self._optimizer_count_at_search != rank.models.optimizer_count:
                 self._find_trained_models(module)
-        # `starts` counts the steps that have begun.
-        starts = rank.passes.starts
+        steps_begun_before = rank.passes.starts
         if (wrapper := unit.wrapper) is not None:
             wrapper.require_backward_grad_sync = _unit(wrapper.module).syncs_gradients
             step_events.before_forward(rank, wrapper)
         # If this pass has begun a step, the local ranks have just waited for each other.
-        if self._gathers and rank.passes.starts == starts:
+        has_begun_step = rank.passes.starts != steps_begun_before
+        if self._has_shards_on_other_ranks and not has_begun_step:
             rank.wait_for_local_ranks()
 
     def _after_forward(self, module: Module, inputs: object, output: object) -> None:
@@ -220,21 +222,24 @@ class FsdpHooks:
         `called` is the module of that pass.
         """
         models = self._rank.models
-        self._searched_at = models.optimizer_count
+        self._optimizer_count_at_search = models.optimizer_count
         optimized = {id(x) for each in models.all_optimizers() for x in parameters_of(each)}
         modules = [each for each, world in self._modules.items() if world is dist.group.WORLD]
         nested = {id(part) for each in modules for part in each.modules() if part is not each}
         for root in [each for each in modules if id(each) not in nested]:
-            shards, known = _shards_of(root), set(map(id, models.trained()))
-            new = {id(each) for each in shards if each.requires_grad} - known
+            shards, unit = _shards_of(root), _unit(root)
+            trained_before = set(map(id, models.trained()))
+            new = {id(each) for each in shards if each.requires_grad} - trained_before
             # New parameters count if an optimizer holds them, if their model is being trained
             # already, or if no optimizer holds anything.
-            if new & optimized or (new and (_unit(root).wrapper or not optimized)):
+            if new & optimized or (new and (unit.wrapper or not optimized)):
                 self._adopt(root, shards)
-            # A GAN may freeze one model while it begins to train the other.
-            unit, known = _unit(root), set(map(id, models.trained()))
-            unit.frozen = [x for x in shards if not x.requires_grad and id(x) not in known]
-            if any(each is called for each in root.modules()):  # the script may skip the root
+            # A GAN may freeze one model while it begins to train the other. The parameters of the
+            # first are still synced, so they do not count as frozen.
+            trained = set(map(id, models.trained()))
+            unit.frozen = [x for x in shards if not x.requires_grad and id(x) not in trained]
+            # The script may call a part of the model directly, which then stands for the root.
+            if any(each is called for each in root.modules()):
                 _unit(called).wrapper, _unit(called).frozen = unit.wrapper, unit.frozen
 
     def _adopt(self, root: Module, shards: list[torch.Tensor]) -> None:
@@ -248,10 +253,12 @@ class FsdpHooks:
         # This machine is joining a running job, which is possible only for unsharded models.
         if rank.agent.is_joining:
             refuse("it shards its model, and the other machines do not", "Give all the same script")
+        # The run's last average needs the same trainable parameters with which the run began. So
+        # those that the script has unfrozen since are frozen again while it ends.
         thawed = [each for each in unit.frozen if each.requires_grad]
         for each in thawed:
             each.requires_grad_(False)
-        rank.end_run()  # its last average needs the parameters with which it began
+        rank.end_run()
         for each in thawed:
             each.requires_grad_()
         rank.compare_module(root)  # with the model of the other machines
@@ -261,8 +268,8 @@ class FsdpHooks:
     def _hook_gathers(self) -> None:
         """A script gathers its weights before it saves them, so the average must come here.
 
-        A gather is reported only as a HINT. That gets no average if the same line of the script
-        gathers every few steps, as for logging a norm.
+        A gather is reported only as a HINT, an access that may not need the average. It gets none
+        if the same line of the script gathers every few steps, as for logging a norm.
         """
         rank = self._rank
 

@@ -73,7 +73,7 @@ class Guards:
     def __init__(self, models: Models, passes: Passes) -> None:
         self._models, self._passes = models, passes
         # The number of optimizer updates when a collective last wrote what may be weights.
-        self._spread_weights_at: int | None = None
+        self._updates_at_last_weight_write: int | None = None
 
     def check_update(self, optimizer: Optimizer) -> None:
         """Refuses an optimizer step whose gradients DDP has not averaged.
@@ -121,7 +121,8 @@ class Guards:
         `outputs` are the tensors that the collective writes, and `are_parameters` says that they
         share memory with trained parameters. `updates` counts the optimizer updates so far.
         """
-        # Other outputs are suspect if an optimizer's step sends them, and one of its matrices fits.
+        # An output that is no parameter may still be a buffer for weights. It is taken for one if
+        # an optimizer's `step` makes the call, and if it can hold one of that optimizer's matrices.
         size = max(map(torch.numel, outputs))
         may_be_weights = are_parameters or (size >= _WEIGHTS_MIN and not self._passes.open)
         optimizer = _stepping_optimizer() if may_be_weights else None
@@ -130,8 +131,8 @@ class Guards:
             return
         # A single such collective is allowed, as for a load. Two at consecutive updates are not,
         # and neither is one from within the first optimizer step.
-        is_in_each_step = self._spread_weights_at == updates - 1
-        self._spread_weights_at = updates or None
+        is_in_each_step = self._updates_at_last_weight_write == updates - 1
+        self._updates_at_last_weight_write = updates or None  # one before any update does not count
         is_in_first_update = optimizer is not None and updates == 0
         if is_in_each_step or is_in_first_update:
             refuse(

@@ -97,10 +97,12 @@ class Hub:
         self._listener.listen(node.local_world_size)
         self._connections: dict[int, Connection] = {}
         self._requests: dict[int, Request] = {}  # by rank: those that await their replies
-        # The time of each rank's last request. It has every rank that has ever connected.
+        # By rank: the time of its last request, or 0 before the first. Entries are never removed,
+        # so the keys are the ranks that have ever connected.
         self._requested_at: dict[int, float] = {}
         # Tells the user about a rank that keeps the others waiting.
         self._stragglers = Stragglers(node.node_rank * node.local_world_size, say)
+        # The agent builds its FINISH from this request if the ranks have sent none.
         self.last_forwarded: Request | None = None
 
     @property
@@ -121,12 +123,14 @@ class Hub:
         self._expire_requests()
         if not self._requests:
             return
-        if missing := set(range(self._node.local_world_size)).difference(ended, self._requests):
-            last = max(self._requests, key=self._requested_at.__getitem__)
-            waited = time.monotonic() - self._requested_at[last]
-            self._stragglers.on_wait(min(missing), waited, self._requests[last].timeout_ms / 1e3)
-        else:
+        still_working = set(range(self._node.local_world_size)).difference(ended, self._requests)
+        if not still_working:
             self._decide()
+            return
+        newest = max(self._requests, key=self._requested_at.__getitem__)
+        waited = time.monotonic() - self._requested_at[newest]
+        timeout_seconds = self._requests[newest].timeout_ms / 1e3
+        self._stragglers.on_wait(min(still_working), waited, timeout_seconds)
 
     def close(self) -> None:
         """Makes the ranks that wait here exit."""
@@ -143,15 +147,17 @@ class Hub:
         """
         connection = Connection(self._listener.accept()[0].detach())
         with contextlib.suppress(EOFError, OSError):
-            rank = connection.recv()
-            if isinstance(rank, Workers) and not self.is_used:
-                raise Handover(connection, rank)
-            if isinstance(rank, Workers) or rank in self._requested_at:
+            greeting = connection.recv()
+            if isinstance(greeting, Workers) and not self.is_used:
+                raise Handover(connection, greeting)
+            # Either a torchrun comes after ranks have connected, or a rank connects twice.
+            if isinstance(greeting, Workers) or greeting in self._requested_at:
                 raise Stop(
                     "a second process of one rank calls init_process_group. Let --nproc-per-node "
                     "start the ranks, and launch each script by itself"
                 )
             connection.send(self._node)
+            rank = greeting
             self._connections[rank], self._requested_at[rank] = connection, 0
 
     def _receive(self, rank: int) -> None:
@@ -182,6 +188,7 @@ class Hub:
         has_lost_machine = max(len(reply.present), len(reply.values)) < self._node.nnodes
         if is_starting and has_lost_machine:
             raise Restart  # the job would lack that machine for good
+        # The first all-gather that carries data shows how many ranks each machine has.
         if not self._has_checked_sizes and any(reply.values.values()):
             self._check_sizes(reply)
         return reply
@@ -199,7 +206,7 @@ class Hub:
             while reader.tell() < len(value):
                 reader.string()
                 size += 1
-            if size not in (0, own):
+            if size not in (0, own):  # a machine whose ranks have no data sends no strings
                 raise Stop(
                     f"the number of ranks is {own} on this machine, and {size} on node rank "
                     f"{node_rank}. Start equally many on all machines"
@@ -242,7 +249,8 @@ class Hub:
             self._stragglers.on_average()
             interrupt = Reply(is_interrupt=True, key=self._requests[averaging[0]].key)
             return self._reply(ranks, interrupt)
-        if not all_live or self._requesting(first.op) != ranks:
+        have_same_op = self._requesting(first.op) == ranks
+        if not (all_live and have_same_op):
             for op in _OPTIONAL:
                 if waiting := self._requesting(op):
                     return self._reply(waiting, Reply())
@@ -253,6 +261,7 @@ class Hub:
         self._stragglers.on_arrivals(self._requested_at, first.op == Op.LOCAL_STEP)
         values = [self._requests[rank].value for rank in ranks]
         value = pack_strings(*values) if any(values) else b""
-        if first.op >= Op.LOCAL_STEP:  # from this one on, requests stay within the machine
+        stays_within_machine = first.op >= Op.LOCAL_STEP  # Op lists the local kinds last
+        if stays_within_machine:
             return self._reply(ranks, Reply(values={self._node.node_rank: value}))
         self._reply(ranks, self._forward(first._replace(value=value)))

@@ -47,8 +47,8 @@ class LastingEdits:
     """The edits that one rank's script has kept. `initial` is a sample of its first weights."""
 
     def __init__(self, initial: WeightSample) -> None:
-        # The weights before and after the last optimizer update. The owner sets it.
-        self.last_update: tuple[WeightSample, WeightSample] | None = None
+        # The weights before and after the last optimizer update.
+        self._last_update: tuple[WeightSample, WeightSample] | None = None
         self.usual = Edit()  # the edit that is a regular part of the script's steps
         self._usual_kind = _Kind.CLAMP
         self.jump_step = -1  # the step of the last jump
@@ -64,11 +64,19 @@ class LastingEdits:
         """The edit between two samples. Its `share` of changed elements is 0 if they are equal."""
         return self._history.explain(before, after)
 
+    @property
+    def has_seen_update(self) -> bool:
+        return self._last_update is not None
+
+    def set_last_update(self, before: WeightSample, after: WeightSample) -> None:
+        """Sets the optimizer update against which the size of each edit is judged."""
+        self._last_update = before, after
+
     def update_distance(self) -> float:
         """How far the last update has moved the sampled weights; 0 before the first one."""
-        if not self.last_update:
+        if not self._last_update:
             return 0
-        before, after = self.last_update
+        before, after = self._last_update
         return after.edit_since(before).distance
 
     def at_step(self, step: int) -> Edit:
@@ -79,12 +87,12 @@ class LastingEdits:
         while self._recent and self._recent[0][0] <= step:
             self._recent.popleft()
 
-    def on_step(self, weights: WeightSample) -> None:
-        """Adds the weights of one step to the moving averages."""
+    def add_to_moving_averages(self, weights: WeightSample) -> None:
+        """Call it once a step. The averages help to recognize a swap to an EMA."""
         if self._has_rewritten:  # other scripts need none, because there any rewrite is a swap
             self._history.add(weights)
 
-    def record(self, step: int, edit: Edit, before: WeightSample, after: WeightSample) -> _Kind:
+    def remember(self, step: int, edit: Edit, before: WeightSample, after: WeightSample) -> _Kind:
         """Keeps an edit for the comparison with other ranks, and returns its kind."""
         kind = self._classify(edit, before, after)
         self._recent.append((step, edit))
@@ -95,16 +103,18 @@ class LastingEdits:
             self._history.has_lookahead |= edit.is_explained or edit.leads_back
         return kind
 
-    def learn(self, step: int, edit: Edit, before: WeightSample, after: WeightSample) -> bool:
-        """Records an edit, which may become the usual one. Returns whether it is a jump."""
+    def remember_and_learn_usual(
+        self, step: int, edit: Edit, before: WeightSample, after: WeightSample
+    ) -> bool:
+        """As `remember`, but the edit may also become `usual`. Returns whether it is a jump."""
         had_lookahead = self._history.has_lookahead
-        kind = self.record(step, edit, before, after)
+        kind = self.remember(step, edit, before, after)
         is_jump = self._is_jump(edit)
         if is_jump:
             self.jump_step = step
         # A rare, huge edit such as a reset must not become the usual one.
         distance_max = _REPLACEMENT_UPDATES_MIN * self.update_distance()
-        is_moderate = not self.last_update or edit.distance <= distance_max
+        is_moderate = not self._last_update or edit.distance <= distance_max
         # A clamp in every step must not hide the pull of Lookahead in every fifth.
         if is_moderate and kind >= self._usual_kind:
             self.usual, self._usual_kind = edit, kind
@@ -113,17 +123,17 @@ class LastingEdits:
             self.usual = self.usual._replace(backward_share=0)
         return is_jump
 
-    def replaces(self, before: WeightSample, after: WeightSample) -> torch.Tensor:
+    def replaced_mask(self, before: WeightSample, after: WeightSample) -> torch.Tensor:
         """For each parameter, whether this edit goes much further than the last update has."""
-        assert self.last_update is not None
-        of_update = WeightSample.distances(*self.last_update)
+        assert self._last_update is not None
+        of_update = WeightSample.distances(*self._last_update)
         return after.distances(before) > _REPLACEMENT_UPDATES_MIN * of_update
 
     def _classify(self, edit: Edit, before: WeightSample, after: WeightSample) -> _Kind:
         if not edit.is_rewrite:
             return _Kind.CLAMP
         # Compare the edit with an update, both apart from a uniform scaling of the weights.
-        of_update = WeightSample.change_beyond_decay(*self.last_update) if self.last_update else 0
+        of_update = WeightSample.change_beyond_decay(*self._last_update) if self._last_update else 0
         if after.change_beyond_decay(before) <= _DECAY_REST_MAX * of_update:
             return _Kind.DECAY
         if edit.is_explained or self._is_jump(edit):
@@ -136,5 +146,5 @@ class LastingEdits:
         Size alone is not enough, because Lookahead also moves by several updates. Before the first
         update nothing is a jump.
         """
-        update = self.update_distance() if self.last_update else math.inf
+        update = self.update_distance() if self._last_update else math.inf
         return edit.is_jump(update) and edit.may_be_swap(self.usual, update)

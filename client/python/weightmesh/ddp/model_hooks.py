@@ -9,7 +9,9 @@ names in `internals` stand for private functions of PyTorch. `untraced` hides a 
 torch.compile, and `refuse` ends the script with an explanation.
 
 In each step the hooks run in this order: before and after DDP's forward pass, and then before and
-after the backward pass. A *Mesh* is the object that syncs weights between machines.
+after the backward pass. A *Mesh* is the object that syncs weights between machines. An *average* is
+a blocking sync that any rank may request, and for which `wait_for_local_ranks` can be interrupted.
+An InPlaceWrapper stands in for DDP's wrapper where there is none, under FSDP2 and `replicate`.
 """
 
 from __future__ import annotations
@@ -81,6 +83,7 @@ def _hook_wrapping(rank: Rank) -> None:
         Older releases always do, whatever `broadcast_buffers` says.
         """
         asked = given.get("broadcast_buffers")
+        # This is empty, and `all` is True, if the release lacks the argument or none is given.
         known = supported(internals.SYNC_MODULE_STATES.get(), broadcast_buffers=asked)
         return all(known.values()) or given.get("forward_sync_buffers") is not None
 
@@ -232,13 +235,16 @@ def _hook_passes(rank: Rank) -> None:
         # A nested backward pass is ignored, and so is one that belongs to no model of ours.
         if passes.is_in_backward or not (passes.open or rank.models.is_sharded):
             return None
-        # Under FSDP2 and `replicate`, only unchanged gradients show that a step accumulates.
+        # Under FSDP2 and `replicate`, a pass belongs to the same step as the last one if it adds to
+        # that one's gradients. If the script has cleared them since, this pass is a new step.
         for wrapper in rank.models.in_place():
             if not wrapper.is_accumulating():
                 passes.on_cleared_gradients(id(wrapper))
         syncing = {model for model, each in passes.open.items() if each.syncs_gradients}
-        if syncing or (passes.open and rank.models.is_sharded):
-            rank.wait_for_local_ranks()  # the backward pass is going to use a collective
+        # FSDP2 gathers weights in a backward pass even if it averages no gradients.
+        uses_collective = syncing or (passes.open and rank.models.is_sharded)
+        if uses_collective:
+            rank.wait_for_local_ranks()
         passes.is_in_backward = True
         return syncing
 
@@ -248,7 +254,8 @@ def _hook_passes(rank: Rank) -> None:
         # Remembers a gradient, so that the next pass can tell whether the script has cleared it.
         for wrapper in rank.models.in_place():
             wrapper.mark_gradients()
-        # Models with hooks on their outputs have reported their backward pass themselves.
+        # With several models, hooks on their outputs have reported which of them this pass has
+        # reached. An open model without such hooks is taken to be reached.
         for model in passes.open.keys() - passes.hooked:
             passes.on_backward(model)
         # The models whose pass is closed now have averaged their gradients.

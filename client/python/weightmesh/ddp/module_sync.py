@@ -119,11 +119,12 @@ def average_across_nodes(
     for level in range((len(nodes) - 1).bit_length()):
         stride, outcome = 1 << level, b"done"
         try:
-            # At this level, machine `own + stride` sends its sum to machine `own`.
+            # At this level the machines whose index is a multiple of `stride` form pairs. Both find
+            # the same `sender`, the higher of the two. The last machine may have no partner.
             sender = own | stride
             if sums and own % stride == 0 and sender < len(nodes):
-                # The higher priority makes the machine `sender` send. Its own `sums` are not used
-                # again, and it receives nothing.
+                # The sender has the higher priority, so it receives nothing. The loop below then
+                # doubles its `sums`, which is harmless because they are not used again.
                 received = _transfer(sums, agent, [*key, sender], 2, priority=1 + own)
                 # A tensor that has not arrived is equal on both machines.
                 for name, each in sums.items():

@@ -13,7 +13,8 @@ It goes through these stages:
 
 `passes` counts the steps, and its `internal` turns the hooks off for our own work. `loop` is the
 Trainer of transformers or Lightning, if any. `files` observes the script's checkpoints.
-`agent.is_joining` is true on a late machine until its first step.
+`agent.is_joining` is true on a late machine until its first step. An *access* is a read of the
+weights by the script, which may need an average first; see `on_access`.
 """
 
 from __future__ import annotations
@@ -74,12 +75,14 @@ class Rank:
             self._is_connected = True
             Refusal.save_model = self._runs.save_before_refusal
             if self.agent.is_late:
-                self._collectives.recording = join_state.read_run_info(self.agent.run_info)[1]
+                # The others are past the collectives of the script's setup, so this machine replays
+                # their recorded results.
+                _, self._collectives.recording = join_state.read_run_info(self.agent.run_info)
         self._thread.set_to_current()
 
     def meet_machines(self) -> None:
         """Waits for all machines. The first time, it also warns if they run different scripts."""
-        if self.agent.hosts:
+        if self.agent.hosts:  # the first meeting has filled it
             torch.distributed.barrier()
         else:
             self.agent.hosts = differences.compare_machines(self.agent, self._collectives)
@@ -105,7 +108,8 @@ class Rank:
     def _on_interrupt(self, key: keys.Key) -> None:
         """Takes part in an all-gather that another rank has begun while this one was waiting.
 
-        It is either the vote that begins an average, or a late machine's request for our position.
+        It is either the *vote*, in which the ranks agree on an average, or a late machine's request
+        for our *position*, the state of the Trainer. One rank sends that, and the others send b"".
         """
         with self.passes.internal():
             if self.run is not None and key.is_vote:
@@ -167,8 +171,10 @@ class Rank:
             self.guards.check_outputs(outputs, writes_parameters, watch.updates)
             if writes_parameters:  # otherwise one machine's weights would replace all training
                 self.on_access(Access.COLLECTIVE)
+        # After the last step the script may change the model's layers, as when it merges adapters.
+        # No average is possible after that, so it takes place now.
         if self.run is not None and self.run.replica.config.is_at_last_step(self.passes):
-            self.on_access(Access.HINT)  # the script may change the model next, to merge adapters
+            self.on_access(Access.HINT)
         with self.passes.internal():
             yield self._collectives
 
@@ -182,6 +188,7 @@ class Rank:
         agent = self.agent
         ranks = agent.ranks_of(agent.node_rank) if ranks is None else ranks
         if len(ranks) > 1 and agent.rank in ranks:
+            # An empty tuple stands for the whole machine.
             members = tuple(sorted(ranks)) if len(ranks) < agent.local_world_size else ()
             agent.complete(agent.make_request(Op.LOCAL_BARRIER)._replace(members=members))
 
@@ -191,9 +198,9 @@ class Rank:
         """Gives all machines the first machine's weights, as DDP does when it wraps a module."""
         self.wait_for_local_ranks()
         with self.passes.internal():
-            if self.run is not None:
+            if self.run is not None:  # the copy must not discard the other machines' training
                 self.run.averager.average()
-            if not self.agent.is_joining:
+            if not self.agent.is_joining:  # a late machine gets its weights when it joins the run
                 self._runs.starter.copy_module(module, with_buffers)
 
     def compare_module(self, module: torch.nn.Module) -> None:
@@ -205,9 +212,12 @@ class Rank:
             self._runs.starter.compare_module(module, with_buffers=False)
 
     def on_new_model(self, wrapper: Wrapper) -> None:
-        """The next step begins a new run, with all models that are left by then."""
+        """Registers a model that the script has wrapped, and ends the present run.
+
+        The next step begins a new run, with all models that are left by then.
+        """
         self.end_run()
-        self._rescue.watch(None)
+        self._rescue.watch(None)  # the last run's model is no longer the one to save on an error
         self.models.add(wrapper)
         self.passes.on_new_model(id(wrapper))
         self.loop = find_loop()

@@ -8,7 +8,9 @@ subclass differs in three ways:
 - The script alone sets the learning rates, so they are restored after each call of the Mesh.
 - It offers the other modules of `ddp` what they need from the Mesh's private parts.
 
-A *late* machine joins while the others train. The *course* is the state of the sync schedule.
+A *run* is the lifetime of one Replica. Its *founders* are the machines that start it, and a *late*
+machine joins while they train. An *average* is a blocking sync that makes all machines equal. The
+*course* is the state of the sync schedule.
 
 The inherited private parts are:
 
@@ -102,7 +104,8 @@ class Replica(Mesh):
         self._resumed_course = resumed_course and {**resumed_course, "step": start_step}
         logging.getLogger("weightmesh").addFilter(_concerns_script)
         self.config, self._is_awaited = config, is_awaited
-        self._lags_round = False  # the other machines' weights were at our step or beyond
+        # The last sync has brought weights of our step or a later one. See `_count_step`.
+        self._is_behind_others = False
         modules = models.begin_run()
         wrapped = modules if len(modules) > 1 else modules[0]
         self.model: torch.nn.Module = unwrap(wrapped, in_group=True)
@@ -111,7 +114,8 @@ class Replica(Mesh):
             part.reshard()
         # Only a late machine needs the optimizers' state from the Mesh.
         self._optimizers = models.optimizers() if config.is_joinable else []
-        # Tensors that DDP does not sync, each with a copy of this rank's own values.
+        # Tensors that DDP does not sync, each with a copy of this rank's own values. The Mesh's
+        # constructor overwrites them with those of local rank 0, so they are restored after it.
         local = {
             id(each): (each, each.to("cpu", copy=True)) for each in models.rank_local_tensors()
         }
@@ -128,11 +132,12 @@ class Replica(Mesh):
                 start_step=start_step or 0,
                 start_patience_ms=None if start_step is None else _FOUNDING_TIMEOUT_MS,
             )
-        for tensor, own in local.values():  # a Mesh begins with the whole model of local rank 0
+        for tensor, own in local.values():
             if not torch.equal(tensor.cpu(), own):
                 tensor.data.copy_(own)
         self._first_step = self.steps
-        # Another rank may request an average between a forward and a backward pass.
+        # Another rank may request an average between a forward and a backward pass. This flag keeps
+        # the tensors' version counters unchanged, so that autograd still accepts that graph.
         self._weights.allows_open_graphs = True
         self._training.run_steps = config.length
 
@@ -151,6 +156,7 @@ class Replica(Mesh):
 
     def _start(self, *arguments: object) -> None:
         """Overrides Mesh: starts the run with the course of the script's resumed checkpoint."""
+        # Mesh._start resumes from `_record`, which usually comes from a checkpoint of the Mesh.
         self._record = cast(Any, self._resumed_course)
         super()._start(*arguments)  # type: ignore[no-untyped-call]
 
@@ -175,35 +181,35 @@ class Replica(Mesh):
         try:
             with self._keeping_rates():
                 for _ in range(count):
-                    if self.steps < target:
+                    if self.steps < target:  # one call may skip steps; see `_count_step`
                         course.add_to_lap(seconds)
                         self.step()
         finally:
             self._waiting.ends_wait = bool  # the default, which always returns False
 
     def _count_step(self, loss: object) -> Any:
-        """Overrides Mesh: counts one step, and lets the step catch up after a pause.
+        """Overrides Mesh: counts one step, or skips ahead if this machine has fallen behind.
 
-        After a pause the library jumps to the other machines' present sync round. The step must
-        follow. Otherwise this machine would wait for their later steps in each round, while they
-        wait for it in each collective. The library moves the step only within a loop that has a
-        last step, so one is set for this call.
+        After this machine has paused, the library skips to the other machines' present round. The
+        Mesh's step must follow. Otherwise this machine would wait for their later steps in each
+        round, while they wait for it in each collective. The library moves the step only within a
+        loop that has a last step, so `_loops.stop` pretends such a loop for this call.
         """
-        if self._lags_round:
+        if self._is_behind_others:
             self._loops.stop = self.config.length if self.config.length > self.steps else _NO_STOP
         try:
             result = super()._count_step(loss)  # type: ignore[no-untyped-call,unused-ignore]
         finally:
             self._loops.stop = None
         if result.heard:  # the highest step among the weights that this sync has received
-            self._lags_round = result.heard >= self._training.course.step
+            self._is_behind_others = result.heard >= self._training.course.step
         return result
 
     def average(self) -> None:
-        """Replaces the weights by the average of all machines. The caller must verify the result.
+        """Replaces the weights by the average of all machines, through Mesh.consensus.
 
-        It does so by checksums. The result of `consensus` would not do, because it is also False
-        when fewer than half of the machines are left.
+        The caller must compare checksums to see whether that has worked. The result of `consensus`
+        does not tell, because it is also False when fewer than half of the machines are left.
         """
         # Marks the weights as changed, without naming any as replaced. Otherwise a machine that has
         # not trained since the last average would take the call for a repetition, and return before
@@ -237,7 +243,8 @@ class Replica(Mesh):
         self, parameters: list[torch.Tensor]
     ) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
         """Yields each parameter that this rank syncs, with its value in the global model."""
-        if not parameters or self._weights.holders.rank > 0 or not self.fits_model():
+        is_syncing_rank = self._weights.holders.rank == 0
+        if not parameters or not is_syncing_rank or not self.fits_model():
             return
         wanted = set(map(id, parameters))
         # A stretch says where one tensor lies in the flat global model.
@@ -267,7 +274,8 @@ class Replica(Mesh):
         """
         # While FSDP2 has gathered the weights, one rank must not use them alone. It would reshard
         # them, and wait forever in the next gather.
-        if not (isinstance(self._weights, MachineShards) and self._weights.is_gathered()):
+        is_gathered = isinstance(self._weights, MachineShards) and self._weights.is_gathered()
+        if not is_gathered:
             # `look` checks for waiting machines, and `serve` sends them the model.
             self._replica.look()
             self._replica.serve()

@@ -13,11 +13,11 @@ its shards in a temporary file, and the writer joins them.
 `agent` is this rank's connection to the process that replaces torchrun on its machine. It knows the
 rank's place in the job, and reaches the other machines.
 
-All ranks first call `watch`. Then each occasion has its own calls:
+All ranks first call `watch` with the model. Then each occasion has its own calls:
 
 - Periodically, the writer calls `request_shards` until that returns True, and then
-  `prepare_in_background`. The step barrier passes its `wants_shards` on to the other local ranks,
-  and all answer with `offer_shards`.
+  `prepare_in_background`. Under FSDP2 the first request sets `wants_shards`. The local ranks
+  exchange that flag at the start of the next step, and all answer with `offer_shards`.
 - For an operator, all ranks call `help_writer`, and then the writer alone calls `write`.
 - All ranks call `save_before_error`, `stand_in_for_rank_0` at the end of the training, and
   `outlast_rank_0` at the exit. These three find out the rank's role themselves.
@@ -57,10 +57,12 @@ class Rescue:
         self._agent = agent
         self.path = Path(folder, NAME)
         self._file = RescueFile(self.path)
-        self.writes: Writes | None = None  # the run's background writes of this file
+        # The background writes of this file. The Ending sets it while the machines train.
+        self.writes: Writes | None = None
         self.has_stood_in = False  # this rank has begun to write in place of rank 0
         self.wants_shards = False  # all ranks of the machine must call offer_shards
-        self._offered: tuple[ShardFiles, int] | None = None  # for a periodic write, with its step
+        # The shards for a periodic write and their step, from `offer_shards` until that write.
+        self._offered: tuple[ShardFiles, int] | None = None
         self._is_sharded = False
         self._model: torch.nn.Module | None = None
         self._trained: dict[str, torch.Tensor] = {}  # the parameters that are checked for NaN
@@ -72,7 +74,7 @@ class Rescue:
     ) -> None:
         """Sets the model to save.
 
-        It stays set after its run has ended, because rank 0 may die in its last save.
+        It stays set after the training has ended, because rank 0 may die in its last save.
         """
         self._model, self._step_offset, self._is_sharded = model, step_offset, is_sharded
         named = model.named_parameters() if model is not None else ()
@@ -122,12 +124,14 @@ class Rescue:
     def stand_in_for_rank_0(self) -> None:
         """Writes the final model at the end of the training, unless rank 0 is there to do that."""
         # The machine of rank 0 leaves the save to the script. Each step is written only once.
-        is_due = self._agent.node_rank > 0 and self._step() != self._final_step
-        if is_due and self._is_writer():
+        if self._agent.node_rank == 0 or self._step() == self._final_step:
+            return
+        # This machine is the lowest present one only if that of rank 0 is lost.
+        if self._is_writer():
             self._announce_stand_in()
             saved = self._write_or_log_error()
-            self._final_step = self._step() if saved else None
-        elif is_due and self._is_on_writing_machine():
+            self._final_step = self._step() if saved else None  # the next call retries a failure
+        elif self._is_on_writing_machine():
             self._final_step = self._step()
             self.help_writer()
 
@@ -184,7 +188,11 @@ class Rescue:
         return self._model is not None and is_lowest and not self._agent.is_joining
 
     def _offer(self, occasion: str) -> ShardFiles:
-        """Writes this rank's shards to a temporary file, for the writer."""
+        """Writes this rank's shards to a temporary file, for the writer.
+
+        All local ranks derive the same name from `occasion`, the step, and `agent.generation`,
+        which identifies this start of the job.
+        """
         agent, folder = self._agent, self.path.parent
         folder = folder if os.access(folder, os.W_OK) else local_folders()[-1]
         name = f".weightmesh-shard-{agent.generation:x}-{agent.node_rank}-{occasion}-{self._step()}"

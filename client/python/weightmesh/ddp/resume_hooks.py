@@ -98,6 +98,7 @@ def install_in_transformers(rank: Rank, module: ModuleType) -> None:
             if rank.world().on_first(lambda: start in (None, True)):
                 start = marker.find() or start
             start = _as_on_lowest_rank(rank, start, str(trainer.args.output_dir))
+        # The Trainer has no optimizer yet unless the script has given it one.
         rates = first_rates(filter(None, [trainer.optimizer])) or [trainer.args.learning_rate]
         factors, load = marker.common_rate_factors(rates), trainer._load_optimizer_and_scheduler
 
@@ -131,8 +132,9 @@ def install_in_transformers(rank: Rank, module: ModuleType) -> None:
 def _as_on_lowest_rank(rank: Rank, start: Any, folder: str) -> Any:
     """Returns the checkpoint that the lowest rank resumes from, as a path on this machine.
 
-    A machine without rank 0 has folders that hold only its random state, and the script may have
-    taken the highest of them for the last checkpoint.
+    `start` is the argument `resume_from_checkpoint`: a path, True for the last checkpoint, or None
+    or False for none. On a machine without rank 0 the checkpoint folders hold only the random
+    state, and the script may have taken the highest of them for the last checkpoint.
     """
     find_last = sys.modules["transformers.trainer_utils"].get_last_checkpoint
     own = find_last(folder) if start is True and os.path.isdir(folder) else start
@@ -149,6 +151,7 @@ def install_in_lightning(rank: Rank, module: ModuleType) -> None:
     @around(module.Trainer, "_fit_impl")
     def fit(inner: Function, trainer: Any, *arguments: object, **named: object) -> object:
         """Makes Lightning resume from the marker's checkpoint, with the script's present rates."""
+        # The script's own learning rates, if make_marker has had to read them early.
         rates: list[float] = []
 
         def make_marker(folder: str, name: str) -> ResumeMarker | None:

@@ -6,7 +6,8 @@ A *run* is the lifetime of one Replica, the Mesh that syncs the weights with the
   their run instead.
 - The run ends when the script ends, destroys its process group, or wraps another model. An
   *average* then gives all machines the same weights.
-- Before an error, the Rescue writes the model to a file.
+- Before an error, the Rescue writes the model to a file. A *refusal* is the error with which
+  weightmesh ends a script that it cannot run correctly.
 
 `agent` is the connection to the process that replaces torchrun on this machine. `loop` is the
 Trainer of transformers or Lightning, if any. `files` observes the script's checkpoints, and records
@@ -93,33 +94,35 @@ class RunLifecycle:
         agent = self._agent
         if agent.is_joining:
             refuse("it trains in another loop than the other machines", "Give all the same script")
-        is_first = not agent.run_count
+        is_first_run = not agent.run_count
         world = functools.partial(WorldRanks, agent, self.collectives)
         start = find_start(agent, world, loop, self._models, self._files)
 
-        def enter(run_id: str, nnodes: int) -> Replica:
+        def make_replica(run_id: str, nnodes: int) -> Replica:
             offset = start.step - self._passes.step
-            is_joinable = loop.is_joinable and is_first and self._models.are_joinable()
+            is_joinable = loop.is_joinable and is_first_run and self._models.are_joinable()
             config = RunConfig(run_id, nnodes, offset, start.length, is_joinable)
             return Replica(self._models, config, group, start.step, self._is_awaited, start.course)
 
-        run = self._open_run(self.starter.found_run(start.point, enter), loop)
+        # `found_run` agrees on the run's name and size with the other machines.
+        run = self._open_run(self.starter.found_run(start.point, make_replica), loop)
         config, info = run.replica.config, b""
-        if config.is_joinable:
+        if config.is_joinable:  # the daemon hands this info to each late machine
             info = join_state.write_run_info(config, self.collectives.recording, self._files.info)
         # A lost machine returns by a restart of all only if it cannot simply join.
         self._begin_training(info, is_restartable=start.may_restart and not config.is_joinable)
         return run
 
     def join(self, loop: Loop, group: ProcessGroup | None) -> Position:
-        """Lets a late machine enter the others' run. Returns the position of their loop."""
+        """Lets a late machine enter the others' run. Returns the state of their Trainer."""
         agent = self._agent
         with self._passes.internal():
-            config = join_state.read_run_info(agent.run_info)[0]
+            config, _ = join_state.read_run_info(agent.run_info)
             replica = Replica(
                 self._models, config, group, start_step=None, is_awaited=self._is_awaited
             )
             self._open_run(replica, loop)
+            # The others are interrupted for this all-gather, and one of them sends its position.
             reply = agent.request(Op.JOIN)
             data = next(filter(None, agent.values_by_rank(reply).values()))
             position = join_state.read_position(data, agent, loop)
@@ -141,11 +144,12 @@ class RunLifecycle:
                 self.run.replica.warn_of_rare_syncs()
             if are_different:
                 self._rescue.save_before_error()
+                # The agent ends all ranks when the first one fails, so wait for the write.
                 self._agent.request(Op.LOCAL_BARRIER)
             elif os.path.exists(os.path.join(self._agent.folder, SAVE_MARK)):
                 # The agent is ending this healthy script, which may never reach its own save.
                 self._rescue.save_before_error()
-            self._rescue.stand_in_for_rank_0()
+            self._rescue.stand_in_for_rank_0()  # writes the model only if rank 0 is lost
             self.run.ending.at_run_end()
             self._leave_run()
         if are_different:
@@ -163,6 +167,7 @@ class RunLifecycle:
         return self._agent.send(self._agent.make_request(Op.PEEK)).is_interrupt
 
     def _open_run(self, replica: Replica, loop: Loop) -> TrainingRun:
+        """Creates `run`, and points the Rescue and the observer of checkpoints at it."""
         parts = self._agent, self.collectives, self._models, loop
         self.run = TrainingRun(
             *parts, replica, self._reports, self._rescue, self._files, self._stop
@@ -190,12 +195,14 @@ class RunLifecycle:
 
     def _has_failed(self) -> bool:
         """Whether the script is ending with an error, after which no average is attempted."""
+        # In an atexit handler, an uncaught exception is only in `sys.last_value`.
         error = sys.exc_info()[1] or getattr(sys, "last_value", None)
         is_error = bool(error.code) if isinstance(error, SystemExit) else error is not None
         # `is_waiting` stays true if an exception has interrupted a collective.
         return is_error or Refusal.has_happened or self._agent.is_waiting
 
     def _stop(self) -> None:
+        """Leaves the run without a further average, for an operator's stop or for a restart."""
         self._is_stopped = True
         self._leave_run()
 
@@ -231,7 +238,7 @@ class RunLifecycle:
         """Averages if that is still possible, and writes the model to the rescue file."""
         is_blocked = self._passes.is_in_backward or self._agent.is_waiting
         can_wait = self._thread.is_current() and not is_blocked
-        if guards.is_capturing():
+        if guards.is_capturing():  # the weights cannot be read while a CUDA graph is captured
             return
         with self._passes.internal():
             if self.run is not None and can_wait:

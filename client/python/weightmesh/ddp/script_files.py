@@ -48,44 +48,55 @@ _EVENTS = frozenset(["open", "os.mkdir", *_MOVES])
 _FILES_MAX = 256
 
 
+def _add_moved_paths(paths: dict[str, None], source: str, target: str) -> None:
+    """For each of the `paths` at or below `source`, adds the matching path under `target`."""
+    moved = [each for each in paths if f"{each}{os.sep}".startswith(source + os.sep)]
+    paths.update(dict.fromkeys(target + each[len(source) :] for each in moved))
+
+
 class ScriptFiles:
     """Any thread may report to it. Only local rank 0 writes the SaveRecord to the disk."""
 
     def __init__(self, agent_folder: str) -> None:
-        self._agent_folder, self._process = agent_folder, os.getpid()
+        self._agent_folder = agent_folder
+        self._pid = os.getpid()  # a forked child, such as a DataLoader's worker, is ignored
         self.info = StartInfo(*read_json(Path(agent_folder, START_INFO)))
         self._record = SaveRecord.read(self.info.record_path)
         self._keeps_record = os.environ.get("LOCAL_RANK") == "0"
         self._lock = threading.RLock()
-        self._is_busy = False  # we are writing the record, which the audit hook must ignore
-        self._step: Callable[[], int] | None = None  # None until the training begins
-        # The step and the sync schedule of the checkpoint that the script has read before that.
+        self._is_writing_record = False  # the audit hook must ignore that write
+        # `begin_training` sets these two, which return the job's step and its *course*, the state
+        # of the sync schedule. So `_read_step` is None as long as the script is in its setup.
+        self._read_step: Callable[[], int] | None = None
+        self._read_course: Callable[[], Course] = dict
+        # The step and the course of the checkpoint that the script has read during its setup.
         self.resumed_step = 0
         self.resumed_course: Course | None = None
-        self._course: Callable[[], Course] = dict  # returns the present sync schedule
         self.last: ScriptSave | None = None  # this rank's last checkpoint
         self._url = ""  # of its last one in a bucket
-        # What the script has written since the last step. The dictionaries serve as ordered sets.
-        self._models: dict[str, None] = {}  # absolute paths of files with the model
-        self._others: dict[str, None] = {}  # absolute paths of any files and new folders
+
+        # The rest describes what the script has written in this step, and `end_step` clears it.
+        # The dictionaries serve as ordered sets of absolute paths.
+        self._model_paths: dict[str, None] = {}  # files with the model or the optimizer
+        self._written_paths: dict[str, None] = {}  # any files and new folders
         # The sizes of saves into memory. A file of such a size is taken to hold the model.
         self._buffer_sizes: set[int] = set()
-        self._save: ScriptSave | None = None  # None until the model has been saved
+        self._open_save: ScriptSave | None = None  # None until the model has been saved
         if self._keeps_record:
             sys.addaudithook(self._audit)
 
     def begin_training(self, step: Callable[[], int], course: Callable[[], Course]) -> None:
-        self._step, self._course = step, course
+        self._read_step, self._read_course = step, course
 
     def on_save(self, target: object, has_optimizer: bool) -> None:
         """The script has written its model or its optimizer to that path, file or buffer."""
-        if self._step is None or self._process != os.getpid():
+        if self._read_step is None or self._pid != os.getpid():
             return
         path = target if isinstance(target, (str, os.PathLike)) else getattr(target, "name", None)
         is_remote = False
         with self._lock:
             if isinstance(path, (str, os.PathLike)):
-                self._models[os.path.abspath(path)] = None
+                self._model_paths[os.path.abspath(path)] = None
             elif hasattr(target, "fs"):  # of fsspec; all machines can read it there
                 self._url = without_url_secrets(str(getattr(target, "full_name", "a store")))
                 is_remote = True
@@ -95,27 +106,27 @@ class ScriptFiles:
             else:
                 return
             # The model and the optimizer may be saved by separate calls.
-            has_optimizer |= self._save is not None and self._save.has_optimizer
-            self._save = ScriptSave(
-                self.info.start, self._step(), has_optimizer, [], self._course()
+            has_optimizer |= self._open_save is not None and self._open_save.has_optimizer
+            self._open_save = ScriptSave(
+                self.info.start, self._read_step(), has_optimizer, [], self._read_course()
             )
-            self.flush(force=is_remote)
+            self.flush(force=is_remote)  # a save in a bucket changes no list of local files
 
     def on_load(self, path: str) -> None:
         """The script reads a file. Before the first step, that shows from which save it resumes."""
         name = recorded_name(path, self.info.folder)
-        if self._step is None and (save := self._record.find(name)) is not None:
+        if self._read_step is None and (save := self._record.find(name)) is not None:
             if name in self.info.uncopied:  # another machine lacks it, and would fail to resume
                 self.restart(needed=name)
             if save.step >= self.resumed_step:
                 self.resumed_step, self.resumed_course = save.step, save.course
 
     def end_step(self) -> bool:
-        """Returns whether the script has written a checkpoint since the last call."""
+        """Closes this step's save. Returns whether the script has written a checkpoint in it."""
         with self._lock:
             self.flush()
-            save, self._save = self._save, None
-            self._models, self._others, self._buffer_sizes = {}, {}, set()
+            save, self._open_save = self._open_save, None
+            self._model_paths, self._written_paths, self._buffer_sizes = {}, {}, set()
         # A save of the weights alone does not count if the script also saves its optimizer.
         return save is not None and save == self.last
 
@@ -125,23 +136,23 @@ class ScriptFiles:
         A machine may vanish at any time, so this follows each change.
         """
         with self._lock:
-            if self._save is None:
+            if self._open_save is None:
                 return
             files = [recorded_name(each, self.info.folder) for each in self._checkpoint_files()]
-            if files == self._save.files and not force:
+            if files == self._open_save.files and not force:
                 return
-            self._save = self._save._replace(files=files)
-            self._is_busy = True
+            self._open_save = self._open_save._replace(files=files)
+            self._is_writing_record = True
             # Read the file again, because machines with a shared disk all write it.
             if self._keeps_record:
                 self._record = SaveRecord.read(self.info.record_path)
-            self._record.add(self.info.job, self._save)
+            self._record.add(self.info.job, self._open_save)
             if self._keeps_record:
                 self._record.write(self.info.record_path)
-            self._is_busy = False
+            self._is_writing_record = False
             # The last checkpoint is the newest save with an optimizer, or else the newest save.
             if self._record.last_checkpoint() == self._record.saves[-1]:
-                self.last = self._save
+                self.last = self._open_save
 
     def last_path(self) -> str:
         """A path or URL of the last checkpoint, for messages."""
@@ -181,16 +192,18 @@ class ScriptFiles:
         """Returns the files with the model, followed by the others that belong to the same save."""
         # A model that was saved into a buffer in memory is recognized by the size of its file.
         if self._buffer_sizes:
-            for path in self._others:
-                if self._buffer_sizes.intersection(stamp_of(path)[:1]):
-                    self._models[path] = None
+            for path in self._written_paths:
+                size_if_file = stamp_of(path)[:1]  # a stamp is [size, time], or empty
+                if self._buffer_sizes.intersection(size_if_file):
+                    self._model_paths[path] = None
         # A temporary file that has been moved away says nothing about its folder.
-        folders = {os.path.dirname(each) for each in self._models if os.path.lexists(each)}
+        folders = {os.path.dirname(each) for each in self._model_paths if os.path.lexists(each)}
         # If the folder was made for this checkpoint, all its files count. That includes those of
         # native code, which raises no audit events.
-        for folder in folders.intersection(self._others):
-            self._others.update(dict.fromkeys(sorted(glob.glob(f"{glob.escape(folder)}/*"))))
-        # Files count anywhere below a checkpoint's own folder, and directly in its parent.
+        for folder in folders.intersection(self._written_paths):
+            self._written_paths.update(dict.fromkeys(sorted(glob.glob(f"{glob.escape(folder)}/*"))))
+        # Files count anywhere below a checkpoint's own folder, and directly in its parent. If the
+        # model lies in the working folder, only the files directly in that folder count.
         own_folders = tuple(each + os.sep for each in folders - {self.info.folder})
         folders |= {os.path.dirname(each) for each in folders - {self.info.folder}}
 
@@ -199,14 +212,14 @@ class ScriptFiles:
             is_marker = os.path.basename(path).startswith(".weightmesh-stopped-")
             return is_marker or os.path.dirname(path) in folders or path.startswith(own_folders)
 
-        return list(dict.fromkeys([*self._models, *filter(belongs, self._others)]))
+        return list(dict.fromkeys([*self._model_paths, *filter(belongs, self._written_paths)]))
 
     def _audit(self, event: str, arguments: tuple[Any, ...]) -> None:
         """Python's audit hook.
 
         It runs before the operation, and an exception would make that fail.
         """
-        if event not in _EVENTS or self._process != os.getpid():
+        if event not in _EVENTS or self._pid != os.getpid():
             return
         with contextlib.suppress(OSError, TypeError, ValueError):
             path = os.fsdecode(arguments[0])
@@ -216,28 +229,28 @@ class ScriptFiles:
             elif event == "os.mkdir":
                 if not os.path.exists(path):
                     self.on_write(os.path.abspath(path))
-            # Only a file that is written from scratch counts, so a log that is appended to does
-            # not.
-            elif arguments[2] & (os.O_TRUNC | os.O_EXCL):  # "open" has (path, mode, flags)
-                self.on_write(os.path.abspath(path))
-            elif self._step is None and self._record.saves and not arguments[2] & os.O_ACCMODE:
-                # The script opens a file read-only before its first step.
-                self.on_load(path)
+            else:
+                flags = arguments[2]  # "open" has (path, mode, flags)
+                is_from_scratch = flags & (os.O_TRUNC | os.O_EXCL)  # unlike a log that grows
+                is_read_only = not flags & os.O_ACCMODE
+                if is_from_scratch:
+                    self.on_write(os.path.abspath(path))
+                elif is_read_only and self._read_step is None and self._record.saves:
+                    self.on_load(path)
 
     def on_write(self, path: str, source: str = "") -> None:
         """Notes a new file or folder. `source` is what is moved or copied to `path`, if any."""
-        if self._process != os.getpid():
+        if self._pid != os.getpid():
             return
         with self._lock:
-            if self._is_busy or self._step is None or "__pycache__" in path:
+            if self._is_writing_record or self._read_step is None or "__pycache__" in path:
                 return
-            # What we know of files at or below `source` also holds for their new paths.
-            for known in (self._models, self._others) if source else ():
-                moved = [each for each in known if f"{each}{os.sep}".startswith(source + os.sep)]
-                known.update(dict.fromkeys(path + each[len(source) :] for each in moved))
-            self._others[path] = None
-            if len(self._others) <= _FILES_MAX:
+            if source:
+                _add_moved_paths(self._model_paths, source, path)
+                _add_moved_paths(self._written_paths, source, path)
+            self._written_paths[path] = None
+            if len(self._written_paths) <= _FILES_MAX:
                 return self.flush()
             # Keep the files nearest in time to the save: the first after it, or the last before.
-            dropped = path if self._save else next(iter(self._others))
-            del self._others[dropped]
+            dropped = path if self._open_save else next(iter(self._written_paths))
+            del self._written_paths[dropped]

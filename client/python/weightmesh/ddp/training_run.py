@@ -10,16 +10,19 @@ would undo the sync. Such a moment is a *sync point*:
 - It moves behind the optimizer's update for scripts that restore their weights just before that.
 
 At a sync point a machine also passes the *step barrier*. There it waits if it is too far ahead, and
-serves requests for averages and checkpoints. `watch` detects the script's changes from samples of
-the weights. A *jump* is a large change that stays, such as a reset.
+serves requests for checkpoints and for *averages*, the blocking syncs that make all machines equal.
 
-`agent` is this rank's connection to the process that replaces torchrun on its machine. It knows the
-rank's place in the job, and reaches the other machines.
+A *run* is the lifetime of one `replica`, the object that does the syncs. In each of its steps the
+hooks in PyTorch call `on_step_start`, `after_backward`, `before_update` and `after_update`. These
+rely on the following objects:
 
-In each step the hooks call `on_step_start`, `after_backward`, `before_update` and `after_update`.
-An *average* is a blocking sync that makes all machines equal. `watch.is_averaged` says that no
-update has followed the last one, and redo_average() writes it back if the script has since restored
-older weights. `loop.is_framework` means transformers or Lightning.
+- `watch` detects *edits*, the script's changes of the weights outside its optimizers. A *jump* is a
+  large edit that stays, such as a reset. `watch.is_averaged` says that no update has followed the
+  last average.
+- `averager.backups.redo_average` writes the last average back if the script has since restored
+  older weights. It repairs only one local rank, which must then broadcast to the others.
+- `agent` is the connection to the process that replaces torchrun on this machine.
+- `loop` is the script's training loop. It `is_framework` under transformers or Lightning.
 """
 
 from __future__ import annotations
@@ -64,12 +67,13 @@ class TrainingRun:
         self.ending = Ending(agent, collectives, loop, replica, self.averager, rescue, files, leave)
         self.watch = self.averager.watch
         self.trained = [each for each in models.trained() if each.numel()]
-        self._syncs_after_updates = False  # equal on all ranks of the machine
-        self._synced_step = -1
-        # The script has restored a backup before this update. The repair changes only the rank
-        # that holds the global model, so a broadcast to the other local ranks is due.
-        self._has_restored = False
-        self._has_common_buffers: set[int] = set()  # ids of the DDP wrappers with copied buffers
+        # Some local rank restores its weights just before each update, so the sync point is in
+        # `after_update`. Each `on_step_start` sets it alike on all ranks of the machine.
+        self._syncs_after_updates = False
+        self._synced_step = -1  # keeps a step with several optimizers from syncing twice
+        # `before_update` has redone an average, which `after_update` has yet to broadcast.
+        self._must_broadcast_repair = False
+        self._wrappers_with_common_buffers: set[int] = set()  # ids; see `after_backward`
 
     def on_step_start(self) -> bool:
         """Call it at the first forward pass of a step. It syncs if this is a sync point.
@@ -90,7 +94,7 @@ class TrainingRun:
             has_restored,
             self._rescue.wants_shards,
         )
-        if not flags:
+        if not flags:  # the other local ranks do not make this forward pass
             return False
         is_perturbed, self._syncs_after_updates, has_restored, wants_shards = flags
         # Under FSDP2 a rescue file needs the shards of all local ranks.
@@ -102,20 +106,21 @@ class TrainingRun:
             now = watch.sample()  # the broadcast or an average may have changed the weights
         # `may_defer_sync` turns false after too many steps without an update that the hooks saw.
         syncs_later = is_perturbed or (self._syncs_after_updates and watch.may_defer_sync())
-        if not syncs_later:
-            has_jumped = watch.on_sync_point(now)
-            if has_jumped:
-                # Makes the machines meet at this step. The reset may have changed the buffers, too.
-                self.averager.on_jump()
-                self._has_common_buffers.clear()
-            if not self._pass_step_barrier():
-                return False
-            self._sync()
+        if syncs_later:
+            watch.on_deferred_step(now)
+            # A framework can save, and give its position to a joining machine, only at the start of
+            # a step. So it passes the barrier here, although its sync comes later.
+            if self._loop.is_framework and not is_perturbed:
+                return self._pass_step_barrier()
             return True
-        watch.on_deferred_step(now)
-        # A framework can save, and give its position to a late machine, only at a step's start.
-        if self._loop.is_framework and not is_perturbed:
-            return self._pass_step_barrier()
+        has_jumped = watch.on_sync_point(now)
+        if has_jumped:
+            # Makes the machines meet at this step. The reset may have changed the buffers, too.
+            self.averager.on_jump()
+            self._wrappers_with_common_buffers.clear()
+        if not self._pass_step_barrier():
+            return False
+        self._sync()
         return True
 
     def after_backward(self, synced: set[int]) -> None:
@@ -124,15 +129,16 @@ class TrainingRun:
         A new or reset model may fill its buffers from the first batch, and DDP would give all ranks
         those of rank 0. `synced` has the ids of the wrappers that have just averaged gradients.
         """
-        if new := synced - self._has_common_buffers:
-            self._has_common_buffers |= new
+        if new := synced - self._wrappers_with_common_buffers:
+            self._wrappers_with_common_buffers |= new
             if self._models.broadcast_buffers(only=new):
                 self.averager.voter.broadcast_buffers()
 
     def before_update(self) -> None:
         """If the script restores its weights here, it may have undone an average. Repairs that."""
-        if self._syncs_after_updates and self.watch.is_averaged:  # the forward pass saw an edit
-            self._has_restored |= self.averager.backups.redo_average(self.watch.sample())
+        # Such a script had not yet restored its weights when `on_step_start` looked for a backup.
+        if self._syncs_after_updates and self.watch.is_averaged:
+            self._must_broadcast_repair |= self.averager.backups.redo_average(self.watch.sample())
         self.watch.before_update()
 
     def after_update(self) -> None:
@@ -145,14 +151,15 @@ class TrainingRun:
         # In a GAN, another model's forward pass may still need the present weights.
         if not is_due or self._passes.has_open_graph():
             return
-        if not (flags := self._any_local_rank(self._has_restored)):
+        flags = self._any_local_rank(self._must_broadcast_repair)
+        if not flags:  # the other local ranks do not come
             return
-        (any_has_restored,) = flags
-        if any_has_restored:
+        (must_broadcast,) = flags
+        if must_broadcast:
             self.replica.broadcast_within_machine(self.watch.parameters)
             # The broadcast is not an edit by the script.
             self.watch.after_sync()
-        self._has_restored = False
+        self._must_broadcast_repair = False
         has_jumped = self.watch.check_last_update()
         self.watch.on_sync_point(self.watch.sample())
         if has_jumped:
@@ -201,6 +208,7 @@ class TrainingRun:
             self.replica.advance_to(self._passes.step)
         except (RuntimeError, TypeError, ValueError):  # for example, the model has new layers
             self._rescue.save_before_error()
-            self._agent.request(Op.BEFORE_ERROR)  # the first rank that fails ends the others
+            # The first rank that fails ends the others, so wait until they have saved, too.
+            self._agent.request(Op.BEFORE_ERROR)
             raise
         self.watch.after_sync()

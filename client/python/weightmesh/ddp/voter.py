@@ -1,8 +1,9 @@
 """Voter: the protocol by which the ranks of a `weightmesh run --ddp` job agree to average.
 
-The machines have different weights between their background syncs. Any rank may request an average
-alone, as rank 0 does before it saves. Its *agent*, which replaces torchrun, interrupts the others
-where they next wait: at the start of a step, or in a collective. Then all run `_take_part`:
+The machines have different weights between their background syncs, and an *average* makes them
+equal. Any rank may request one alone, as rank 0 does before it saves. The *agents*, which replace
+torchrun, interrupt the other ranks where they next wait: at the start of a step, or in a
+collective. Those may be some steps beyond the vote's own `key.step`. Then all run `_take_part`:
 
 1. All ranks all-gather a Vote, which describes the state of their weights. From the votes each rank
    finds the same *obstacle*, if there is one: a reason against averaging, as text for the user.
@@ -12,6 +13,7 @@ An *edit* is a change of the weights outside the optimizer, which `watch` detect
 *swap*, which puts other weights in for a moment, such as an EMA. A *jump* is a large edit that
 stays, such as a reset. Weights are *perturbed* if they are edited between a backward pass and its
 update, as by SAM. A *hint* is an access that may not need an average, such as `state_dict()`.
+A *site* is the line of the script from which a request comes.
 """
 
 from __future__ import annotations
@@ -85,19 +87,22 @@ class Voter:
         rescue: Rescue,
         patterns: AccessPatterns,
     ) -> None:
-        self._patterns = patterns
+        self._patterns = patterns  # knows which hints recur every few steps
         self._agent, self._replica, self._equalizer = agent, replica, equalizer
         self._passes, self._reports, self._rescue = agent.passes, reports, rescue
         self._budget = TimeBudget()  # limits the time that optional averages take
-        self._outcome = _Outcome()
-        self._peer_has_left_at = -1  # a step at which no further average is possible
-        self._reset_step = -1  # at which the script has replaced weights, until their average
-        self._gave_up_at = -1  # a step at which the other local ranks have not come
-        self._wants_buffers = False
-        self._newest_votes: dict[int, Key] = {}  # the key of the last vote of each step
-        # By step and line of the script: the ranks that have requested an average there.
+        self._outcome = _Outcome()  # `_take_part` sets it, also when it runs for an interrupt
+        self._wants_buffers = False  # true only during `broadcast_buffers`
+        self._newest_vote_keys: dict[int, Key] = {}  # by step
+        # By step and site: the ranks that have requested an average there.
         self._requesters: dict[tuple[int, int], set[int]] = {}
-        self._all_missed_at = -1  # a step at which all ranks have needed an average in vain
+
+        # Each of these is the last step at which its event happened, or -1.
+        self._final_average_step = -1  # an ending rank has had its average, so no other can follow
+        self._reset_step = -1  # the script has replaced its weights; their average clears it
+        self._timed_out_step = -1  # the other local ranks have not come to a vote
+        self._all_refused_step = -1  # all ranks have requested at one site, and met an obstacle
+
         # Votes also carry each rank's Proposal to save or stop. The Ending sets these callbacks.
         # on_proposals gets the proposals by rank, and the first step that no rank has reached.
         self.propose: Callable[[], Proposal] = Proposal
@@ -105,7 +110,7 @@ class Voter:
 
     def known_obstacle(self, request: AverageRequest) -> str:
         """Returns an obstacle that needs no vote to be found, or ""."""
-        if self._peer_has_left_at == self._passes.step:
+        if self._final_average_step == self._passes.step:
             return RANKS_HAVE_GONE_ON
         if request.is_budgeted and not self._budget.allows(self._passes.step, time.monotonic()):
             return TOO_EXPENSIVE
@@ -136,7 +141,7 @@ class Voter:
         """Whether this obstacle to the last request has also kept the others from their average."""
         if obstacle in (TOO_EXPENSIVE, AT_DIFFERENT_LINES, STILL_DIFFERENT):
             return True
-        return obstacle != RANKS_HAVE_GONE_ON and self._all_missed_at == self._passes.step
+        return obstacle != RANKS_HAVE_GONE_ON and self._all_refused_step == self._passes.step
 
     def hold_vote(self, has_reset: bool = False) -> None:
         """Makes all ranks exchange their votes, and so their Proposals, without a request.
@@ -163,16 +168,17 @@ class Voter:
         self._outcome = _Outcome(_RANKS_DO_NOT_COME)
         # Each vote of a step needs a key of its own, so a repeated vote counts as a new attempt.
         key = Key.of_vote(agent.collective_count, step, attempt=0)
-        newest = self._newest_votes.get(step)
+        newest = self._newest_vote_keys.get(step)
         if newest is not None and newest >= key:
             if newest.attempt + 1 == ATTEMPTS_MAX:
                 return TOO_EXPENSIVE
             key = Key.of_vote(agent.collective_count, step, newest.attempt + 1)
         message = agent.make_request(Op.AVERAGE, key)
         # At the end the rank waits as long as the script's own timeout allows.
-        if request is None or request.access != Access.END:
+        is_ending = request is not None and request.access == Access.END
+        if not is_ending:
             timeout_ms = int(_BACKEND_TIMEOUT_SHARE * agent.backend_timeout_ms)
-            if self._gave_up_at == step:  # a second wait would outlast the backend's timeout
+            if self._timed_out_step == step:  # a second wait would outlast the backend's timeout
                 return _RANKS_DO_NOT_COME
             message = message._replace(timeout_ms=timeout_ms)
         # The agent answers with an interrupt once all local ranks wait, and otherwise times out.
@@ -181,7 +187,7 @@ class Voter:
         if not agent.is_waiting and (reply := agent.send(message)).is_interrupt:
             self._take_part(reply.key, request)
         else:
-            self._gave_up_at = step
+            self._timed_out_step = step
         return self._outcome.obstacle
 
     def _vote(self, key: Key, request: AverageRequest | None) -> Vote:
@@ -189,12 +195,12 @@ class Voter:
         watch, obstacle = self._equalizer.watch, ""
         watch.check_last_update()
         now = watch.sample()
-        # An obstacle completes the sentence "rank N ...". The flag is set during the forward pass
-        # of FSDP2 and SyncBatchNorm, when no weight may change.
-        if self._passes.is_uninterruptible:
+        # Each obstacle here completes the sentence "rank N ...".
+        if self._passes.is_uninterruptible:  # within a forward pass of FSDP2 or SyncBatchNorm
             obstacle = "waits for a collective within its forward pass. Put a barrier before that"
         elif not self._replica.fits_model():
             obstacle = "has moved its model or changed its layers. Call model.eval() before that"
+        # A rank that requests the average itself is judged by its edit instead.
         elif watch.is_perturbed(now) and request is None:
             obstacle = "has perturbed its weights within an update"
         # This rank has since reset the weights that the requester wants to average.
@@ -219,7 +225,8 @@ class Voter:
         # A restored backup is not reported as an edit, because `backups` will repair it.
         if not watch.has_undone_average(now):
             vote = vote._replace(edit=watch.edit(now))
-        # Perhaps only another shard shows the swap.
+        # Swapped weights need no transfer if their checksums are equal. Under FSDP2 every rank
+        # sends one, because the swap may show only in another rank's shard.
         if vote.may_be_swapped or self._equalizer.shards > 1:
             vote = vote._replace(checksum=module_sync.parameter_checksum(watch.parameters))
         return vote
@@ -229,8 +236,8 @@ class Voter:
         step = self._passes.step
         values = self._agent.all_gather(key, self._vote(key, request).encode())
         votes = {rank: Vote.decode(each) for rank, each in values.items()}
-        self._newest_votes = {k: x for k, x in self._newest_votes.items() if k >= step}
-        self._newest_votes[key.step] = key
+        self._newest_vote_keys = {k: x for k, x in self._newest_vote_keys.items() if k >= step}
+        self._newest_vote_keys[key.step] = key
         self._note_requesters(votes)
         obstacle = RANKS_HAVE_GONE_ON
         if self._agent.rank in votes:  # otherwise the others have voted without this rank
@@ -239,21 +246,28 @@ class Voter:
             next_step = max(each.step for each in votes.values()) + 1 if goes_on else None
             self.on_proposals({rank: each.proposal for rank, each in votes.items()}, next_step)
             obstacle = self._act_on(key, votes, request)
+        # All ranks gather a sharded model at a hint, but only one saves it. The others learn of
+        # that save here, so that they keep requesting an average at this site.
         if request is not None and request.access == Access.HINT:
             saving_sites = {each.site for each in votes.values() if each.expects_save}
             if request.site.id in saving_sites:
                 self._patterns.on_expected_save(request.site.frames)
-        # A vote for another step says nothing about this rank's own request. Only the requesters
-        # have a `site`.
-        if key.step == step:
-            are_final = [each.is_final for each in votes.values() if each.site is not None]
-            self._outcome = _Outcome(obstacle, has_other_requester=not all(are_final))
-            if any(are_final) and not obstacle:
-                self._peer_has_left_at = step
-            if obstacle and request is not None and request.access != Access.HINT:
-                requesters = self._requesters.get((step, request.site.id), set())
-                if requesters.issuperset(votes):
-                    self._all_missed_at = step
+        if key.step == step:  # a vote for another step says nothing about this rank's own request
+            self._note_outcome(step, votes, request, obstacle)
+
+    def _note_outcome(
+        self, step: int, votes: dict[int, Vote], request: AverageRequest | None, obstacle: str
+    ) -> None:
+        """Keeps what a vote at this rank's own step means for its further requests."""
+        # Only the requesters have a `site`.
+        requesters_are_ending = [x.is_final for x in votes.values() if x.site is not None]
+        self._outcome = _Outcome(obstacle, has_other_requester=not all(requesters_are_ending))
+        if any(requesters_are_ending) and not obstacle:
+            self._final_average_step = step
+        if obstacle and request is not None and request.access != Access.HINT:
+            requesters_at_site = self._requesters.get((step, request.site.id), set())
+            if requesters_at_site.issuperset(votes):
+                self._all_refused_step = step
 
     def _note_requesters(self, votes: dict[int, Vote]) -> None:
         """Remembers who has requested at which line, because the ranks may come one by one."""
@@ -272,11 +286,9 @@ class Voter:
             elif any(each.wants_buffers for each in votes.values()):
                 self._equalizer.broadcast_buffers(key)
             return RANKS_HAVE_GONE_ON
-        # This step has had its average, and some of the ranks that took part have left since.
-        if (
-            all(each.is_averaged for each in votes.values())
-            and len(votes) < self._equalizer.averaged_ranks
-        ):
+        step_has_had_average = all(each.is_averaged for each in votes.values())
+        ranks_have_left_since = len(votes) < self._equalizer.averaged_ranks
+        if step_has_had_average and ranks_have_left_since:
             return RANKS_HAVE_GONE_ON
         # These compare the ranks' edits, and object if only some ranks have swapped weights in.
         find = find_obstacle_of_shards if self._replica.is_sharded else find_obstacle
@@ -292,6 +304,7 @@ class Voter:
         if any(each.is_budgeted for each in votes.values()):
             self._budget.spend(began, time.monotonic())
         if request is not None:
+            # Tells the user if the averages at this site take much time.
             place = f"{AVERAGE} at {request.site}"
             self._reports.on_wait(place, time.monotonic() - began, self._reports.waited[place])
         return "" if is_equal else STILL_DIFFERENT

@@ -104,7 +104,8 @@ class Edit(NamedTuple):
         has_more_residual = self.residual_share > usual.residual_share + _REWRITE_SHARE_MIN
         # Compare the parts that do not lead back, because the usual edit may lead back, too.
         rest, usual_rest = 1 - self.backward_share, 1 - usual.backward_share
-        return has_more_residual or rest < (1 - _BACKWARD_SHARE_MIN) * usual_rest
+        leads_back_more = rest < (1 - _BACKWARD_SHARE_MIN) * usual_rest
+        return has_more_residual or leads_back_more
 
 
 class Proposal(NamedTuple):
@@ -162,42 +163,56 @@ def find_obstacle(votes: Mapping[int, Vote], step: int, attempt: int, local_worl
     for rank, vote in votes.items():
         if vote.obstacle:
             return f"rank {rank} {vote.obstacle}"
-    # A rank that is beyond `step` contributes the edit that it made at that step.
+    is_one_line = _are_at_one_line(votes)
+    common = _common_edit(votes, step)
+    ratio = _DISTANCE_RATIO_AT_ONE_LINE_MAX if is_one_line else _DISTANCE_RATIO_MAX
+    for rank, vote in votes.items():
+        edit = vote.edit
+        # A rank at another step is compared with what it usually does.
+        usual = common if vote.step == step else vote.last_edit
+        # A swap to nearby weights moves them too little to stand out, but it has more writes. After
+        # the first attempt, such writes may also come from a swap that was undone.
+        has_more_writes = edit.is_rewrite and edit.writes > usual.writes
+        is_near_swap = has_more_writes and attempt == 0 and not is_one_line
+        if edit.exceeds(usual, ratio, vote.last_move) or is_near_swap:
+            return f"rank {rank} has swapped in weights that the other ranks do not have"
+        # This rank has made a jump at `step` that another has yet to make. In a cross-validation,
+        # rank 0 may still save its model while the others have reset theirs for the next fold.
+        beyond_common = Edit(distance=vote.edit_at_step.distance - ratio * common.distance)
+        if beyond_common.is_jump(vote.last_move):
+            return f"rank {rank} {HAS_JUMPED}"
+        # Under DDP the ranks of one machine have equal weights, so their edits must match.
+        of_local_rank_0 = votes.get(rank - rank % local_world_size, vote).edit
+        if edit.is_rewrite and not math.isclose(
+            edit.distance, of_local_rank_0.distance, rel_tol=_DISTANCE_TOLERANCE_WITHIN_MACHINE
+        ):
+            return f"the ranks on the machine of rank {rank} have swapped in different weights"
+    return _at_different_lines(votes)
+
+
+def _are_at_one_line(votes: Mapping[int, Vote]) -> bool:
+    """Whether all ranks have requested the average from the same line of the script."""
+    return len({vote.site for vote in votes.values()}) == 1
+
+
+def _common_edit(votes: Mapping[int, Vote], step: int) -> Edit:
+    """The least edit that all ranks have made at `step`: the minimum of each field."""
+    # A rank that is beyond `step`, or has no edit now, contributes the one that it kept at `step`.
     edits = [
         vote.edit if vote.step == step and vote.edit.share else vote.edit_at_step
         for vote in votes.values()
         if vote.step >= step
     ]
     if any(vote.may_be_swapped for vote in votes.values()):
-        # A rank that requests twice in one step can be drawn into the vote of a later step.
+        # A rank that requests twice in one step can be drawn into the vote of a later step. Its
+        # weights are averaged too, so a swap is common only if that rank has made it as well.
         edits += [vote.edit for vote in votes.values() if vote.step < step]
-    common = Edit._make(map(min, zip(*edits))) if edits else Edit()  # the minimum of each field
-    is_one_line = len({vote.site for vote in votes.values()}) == 1
-    ratio = _DISTANCE_RATIO_AT_ONE_LINE_MAX if is_one_line else _DISTANCE_RATIO_MAX
-    if is_one_line and all(x.may_be_swapped and x.edit.leads_back for x in votes.values()):
+    common = Edit._make(map(min, zip(*edits))) if edits else Edit()
+    all_have_swapped = all(x.may_be_swapped and x.edit.leads_back for x in votes.values())
+    if _are_at_one_line(votes) and all_have_swapped:
         # No rank has live weights, so it does not matter whose swap leads back more clearly.
         common = common._replace(backward_share=max(x.edit.backward_share for x in votes.values()))
-    for rank, vote in votes.items():
-        edit = vote.edit
-        # A rank at another step is compared with what it usually does.
-        usual = common if vote.step == step else vote.last_edit
-        neighbour = votes.get(rank - rank % local_world_size, vote).edit  # of local rank 0
-        # More writes reveal a swap to nearby weights. But after the first attempt they may also
-        # come from a swap that was undone.
-        has_more_writes = edit.is_rewrite and edit.writes > usual.writes
-        is_near_swap = has_more_writes and attempt == 0 and not is_one_line
-        if edit.exceeds(usual, ratio, vote.last_move) or is_near_swap:
-            return f"rank {rank} has swapped in weights that the other ranks do not have"
-        # Rank 0 may still save its model while the others have reset theirs for the next fold.
-        beyond_common = Edit(distance=vote.edit_at_step.distance - ratio * common.distance)
-        if beyond_common.is_jump(vote.last_move):
-            return f"rank {rank} {HAS_JUMPED}"
-        # Under DDP the ranks of one machine have equal weights, so their edits must match.
-        if edit.is_rewrite and not math.isclose(
-            edit.distance, neighbour.distance, rel_tol=_DISTANCE_TOLERANCE_WITHIN_MACHINE
-        ):
-            return f"the ranks on the machine of rank {rank} have swapped in different weights"
-    return _at_different_lines(votes)
+    return common
 
 
 def by_shard(values: Mapping[int, T], shards: int) -> list[dict[int, T]]:
@@ -215,9 +230,8 @@ def find_obstacle_of_shards(votes: Mapping[int, Vote], step: int, attempt: int, 
         if obstacle := find_obstacle(alike, step, attempt, local_world_size=1):
             return obstacle
     swapped = [rank for rank, vote in votes.items() if vote.may_be_swapped]
-    is_one_line = len({vote.site for vote in votes.values()}) == 1
-    # Only some of the shards are swapped.
-    if 0 < len({rank % shards for rank in swapped}) < shards and not is_one_line:
+    is_partly_swapped = 0 < len({rank % shards for rank in swapped}) < shards
+    if is_partly_swapped and not _are_at_one_line(votes):
         return f"rank {swapped[0]} has swapped in weights that the other ranks do not have"
     return _at_different_lines(votes)
 

@@ -1,10 +1,12 @@
 """WeightWatch: finds out whether a script's own changes to its weights are temporary or lasting.
 
-Under `weightmesh run --ddp`, background *syncs* and blocking *averages* with other machines change
-the weights of a script that does not expect it. A change by the script itself, outside of its
-optimizers, is an *edit*. If the script later takes an edit back, it would also undo a sync that has
-come in between. So that sync is *deferred*. An edit is *lasting* if it is still there when the next
-update begins. Three examples, each of one step:
+Under `weightmesh run --ddp`, two things change the weights of a script that does not expect it: a
+background *sync* with the other machines, and an *average*, which blocks and makes all machines
+equal. An *update* is a step of an optimizer. Any other change by the script is an *edit*.
+
+If the script takes an edit back, it also undoes a sync that has come in between. So that sync is
+*deferred*. An edit is *lasting* if it is still there when the next update begins. Three examples,
+each of one step:
 
     Lookahead      [sync] forward, backward, update, pull towards the slow weights
     SAM            [sync] forward, backward, perturb, forward, backward, restore, update
@@ -13,7 +15,13 @@ update begins. Three examples, each of one step:
 Lookahead's pull is lasting, and is synced like training. SAM's second forward pass gets no sync.
 Weight noise is there at every forward pass, so the syncs move behind the update.
 
-This class only detects such cases, by comparing small samples of the weights, and its callers act
+An average can be undone, too. A script may back its weights up, call `eval()`, which averages, and
+then restore the backup. The weights then match those from before the average again.
+
+The size of an edit is judged against the Euclidean distance by which the last update has moved the
+weights. A *jump* is an unusual lasting edit that goes several times as far, such as a reset.
+
+This class only detects these cases, by comparing small samples of the weights, and its callers act
 on them. `now` is always the present sample. In each step they call:
 
 1. At a forward pass: `check_last_update`. Then `on_sync_point` and `after_sync` around the sync, or
@@ -25,7 +33,7 @@ on them. `now` is always the present sample. In each step they call:
 
 from __future__ import annotations
 
-from typing import Callable
+from typing import Callable, NamedTuple
 
 import torch
 
@@ -42,6 +50,14 @@ from .weight_sample import WeightSample, WeightSampler
 _FIRST_DEFERRED_STEPS_MAX, _DEFERRED_STEPS_MAX = 2, 64
 
 
+class _UpdateStart(NamedTuple):
+    """The state just before an update. If the two samples differ, the script has made an edit."""
+
+    baseline: WeightSample
+    weights: WeightSample
+    baseline_step: int
+
+
 class WeightWatch:
     """Compares the weights with a *baseline*: the weights as an optimizer or a sync has left them.
 
@@ -49,8 +65,9 @@ class WeightWatch:
     still true at a forward pass, the script accumulates gradients, or makes a second pass as SAM
     does, or has an optimizer that runs no hooks.
 
-    on_large_edit(replaced) tells the sync library of an edit, and of the parameters that it
-    replaces.
+    The sync library would take a large edit for divergence of the training. So
+    on_large_edit(replaced) tells it that the script has made one. `replaced` has the parameters
+    that the edit has moved much further than an update does.
     """
 
     def __init__(
@@ -63,15 +80,18 @@ class WeightWatch:
         self._trained, self._passes, self._on_large_edit = parameters, passes, on_large_edit
         self._sampler = WeightSampler(parameters)
         self._baseline, self._baseline_step = self._sampler.take(), passes.step
-        self.lasting = LastingEdits(self._baseline)
+        self.lasting = LastingEdits(self._baseline)  # learns which edits are usual for this script
         self.updates = 0  # of the optimizers, so far
 
-        # The weights at this step's forward pass: before its sync, or in place of a deferred one.
-        self._at_forward = self._baseline
+        # The weights just before the last sync, or just after the last average if that came later.
+        # `after_update` measures the update's distance from here.
+        self._update_origin = self._baseline
+        # The weights at the last forward pass that was deferred while an update was awaited, such
+        # as SAM's second pass. The next sync point clears it.
         self._at_deferred_forward: WeightSample | None = None
-        # The baseline, the weights and the step from when the last update began. To compare them
-        # there would make the script wait for its GPU before it can launch the optimizer's kernels.
-        self._unchecked: tuple[WeightSample, WeightSample, int] | None = None
+        # `before_update` sets it, and `check_last_update` consumes it. A comparison in the former
+        # would make the script wait for its GPU before it can launch the optimizer's kernels.
+        self._unchecked_update: _UpdateStart | None = None
 
         self._deferred_steps = 0
         # Without an optimizer no update will come, so no sync waits for one.
@@ -81,7 +101,7 @@ class WeightWatch:
         self.restores_before_updates = False
 
         self.is_averaged = False  # the baseline is the result of an average
-        self._before_average: WeightSample | None = None
+        self._weights_before_average: WeightSample | None = None  # to recognize a restored backup
 
     @property
     def parameters(self) -> list[torch.Tensor]:
@@ -109,10 +129,15 @@ class WeightWatch:
         return bool(edit.share) and edit.may_be_swap(lasting.usual, lasting.update_distance())
 
     def restored(self, now: WeightSample) -> RestoredWeights | None:
-        """What may be a backup from before the last average; None unless its result was edited."""
-        if self._before_average is None or not self.is_averaged or now.equals(self._baseline):
+        """Returns a comparison of the present weights with those before and after the last average.
+
+        It shows whether the script has restored a backup. The result is None if there is nothing to
+        compare: the baseline is not the result of an average, or the weights still equal it.
+        """
+        old = self._weights_before_average
+        if old is None or not self.is_averaged or now.equals(self._baseline):
             return None
-        return RestoredWeights(self.parameters, self._before_average, self._baseline, now)
+        return RestoredWeights(self.parameters, old, self._baseline, now)
 
     def has_undone_average(self, now: WeightSample) -> bool:
         """Whether the weights are certainly a backup from before the last average."""
@@ -135,13 +160,13 @@ class WeightWatch:
         """Takes the present edit as lasting. Returns whether it is a jump, such as a reset."""
         has_jumped = False
         if not now.equals(self._baseline):
-            has_jumped = self._keep(self._baseline, now, self._passes.step)
-            if self._passes.awaits_update:  # no hook has seen the update
+            has_jumped = self._accept_as_lasting(self._baseline, now, self._passes.step)
+            if self._passes.awaits_update:  # the change is an update that no hook has seen
                 self.updates += 1
-                self.lasting.last_update = self._baseline, now
+                self.lasting.set_last_update(self._baseline, now)
             self.is_averaged = False
-        self.lasting.on_step(now)
-        self._baseline = self._at_forward = now
+        self.lasting.add_to_moving_averages(now)
+        self._baseline = self._update_origin = now
         self._at_deferred_forward = None
         return has_jumped
 
@@ -153,13 +178,14 @@ class WeightWatch:
 
     def before_update(self) -> None:
         """Samples the weights as the step's first optimizer finds them, for a later comparison."""
-        if self._passes.awaits_update and self._unchecked is None:
-            self._unchecked = self._baseline, self.sample(), self._baseline_step
+        if self._passes.awaits_update and self._unchecked_update is None:
+            weights = self.sample()
+            self._unchecked_update = _UpdateStart(self._baseline, weights, self._baseline_step)
 
     def after_update(self) -> None:
         """Makes the updated weights the baseline. The hooks work, so syncs may now wait longer."""
         self.after_sync()
-        self.lasting.last_update = self._at_forward, self._baseline  # it includes the step's sync
+        self.lasting.set_last_update(self._update_origin, self._baseline)  # with the step's sync
         if self._passes.awaits_update:  # further optimizers of the same step do not count
             self.updates += 1
         self._deferred_steps, self._deferred_steps_max = 0, _DEFERRED_STEPS_MAX
@@ -174,19 +200,18 @@ class WeightWatch:
 
         Returns whether it is a jump. Call it before any sync or average.
         """
-        unchecked, self._unchecked = self._unchecked, None
-        if unchecked is None:
+        start, self._unchecked_update = self._unchecked_update, None
+        if start is None or start.baseline.equals(start.weights):
             return False
-        baseline, before_update, step = unchecked
-        if baseline.equals(before_update):
-            return False
-        # The edit is not a part of the update's distance.
-        self.lasting.last_update = before_update, self._baseline
-        # If the edit was not yet there at the forward pass, the script has changed the weights
-        # between that pass and the update. A sync at the forward pass could then be undone.
-        forward = self._at_deferred_forward
-        self.restores_before_updates |= forward is None or not forward.equals(before_update)
-        return self._keep(baseline, before_update, step)
+        # `after_update` has measured the edit and the update together. Measure the update alone.
+        self.lasting.set_last_update(start.weights, self._baseline)
+        # A forward pass that is a sync point makes its weights the baseline, so any edit came after
+        # it. Only a deferred pass can have seen this edit already.
+        deferred = self._at_deferred_forward
+        was_there_at_forward = deferred is not None and deferred.equals(start.weights)
+        # A change between the forward pass and the update could undo a sync at that pass.
+        self.restores_before_updates |= not was_there_at_forward
+        return self._accept_as_lasting(start.baseline, start.weights, start.baseline_step)
 
     # --- averages ---
 
@@ -195,32 +220,33 @@ class WeightWatch:
         if self.has_undone_average(now):
             return  # the script may restore the same backup again
         if (edit := self.edit(now)).share:
-            # Slower machines have yet to make this edit.
-            self.lasting.record(self._passes.step, edit, self._baseline, now)
-            self._report(edit, self._baseline, now)
-        self._before_average = now
+            # A slower machine has yet to make this edit, and will then be compared with this rank.
+            self.lasting.remember(self._passes.step, edit, self._baseline, now)
+            self._report_if_large(edit, self._baseline, now)
+        self._weights_before_average = now
 
     def after_average(self, step: int) -> None:
         """Makes the average the baseline, and forgets the edits up to its `step`."""
         self.lasting.forget_through(step)
         self.after_sync()
-        self._at_forward = self._baseline
+        self._update_origin = self._baseline
         self.is_averaged = True
 
-    def _keep(self, before: WeightSample, after: WeightSample, step: int) -> bool:
+    def _accept_as_lasting(self, before: WeightSample, after: WeightSample, step: int) -> bool:
         """Takes an edit as a part of the training. Returns whether it is a jump."""
         edit = self.lasting.describe(before, after)
-        is_jump = self.lasting.learn(step, edit, before, after)
-        self._report(edit, before, after)
+        is_jump = self.lasting.remember_and_learn_usual(step, edit, before, after)
+        self._report_if_large(edit, before, after)
         return is_jump
 
-    def _report(self, edit: Edit, before: WeightSample, after: WeightSample) -> None:
-        """Tells the library about a large edit, which it would otherwise mistake for a fault."""
-        if self.lasting.last_update is None:
+    def _report_if_large(self, edit: Edit, before: WeightSample, after: WeightSample) -> None:
+        """Calls on_large_edit() if the edit moves some parameter far, or changes most elements."""
+        if not self.lasting.has_seen_update:  # there is no distance to compare the edit with
             return
-        are_replaced = self.lasting.replaces(before, after).tolist()
+        are_replaced = self.lasting.replaced_mask(before, after).tolist()
         replaced = [each for each, is_replaced in zip(self._trained, are_replaced) if is_replaced]
-        # An edit of most elements is large, too. But while an update is awaited, it is probably
-        # that update, unseen by the hooks.
-        if replaced or (edit.is_rewrite and not self._passes.awaits_update):
+        # While an update is awaited, a change of most elements is probably that update, unseen by
+        # the hooks.
+        changes_most_elements = edit.is_rewrite and not self._passes.awaits_update
+        if replaced or changes_most_elements:
             self._on_large_edit(replaced)
