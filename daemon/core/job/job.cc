@@ -1,15 +1,23 @@
-// Follows how far this daemon's job has come, and tells its launcher. A *launch* is one execution
-// of `weightmesh run` on one machine, and a *job* is all launches that train together. The *first
-// machine* (the one that `opens`) starts the job, which has *begun* once one of its runs has
-// started.
+// Follows how far this daemon's job has come, and tells its launcher, `weightmesh run`.
 //
-// - The job ends when a trainer finishes. `ends_at`, which was 0, is then one more than its step.
-//   If the others train on, the job is open again.
+// A *launch* is one execution of that command on one machine. It starts a daemon (a *node*) and
+// *trainers*, the processes that each train one *replica* of the model. A *run* is a named group of
+// replicas that train one model. A *job* is all launches that train together, in one or more runs.
+// A machine keeps its id across launches.
+//
+// - The *first machine* (the one that `opens`) starts the job, which has *begun* once one of its
+//   runs has started.
+// - The job ends when a trainer finishes. If the others train on, the job is open again.
 // - An operator's stop applies to the whole job, unless another run of it trains on.
+//
+// Nobody coordinates. Each daemon keeps a JobRecord, and sends it in every *sync*, the status
+// message between daemons. `record_` is this daemon's, and changes only through `replicated_`.
+// Its `machine`, `opens`, `trainers` and `has_trained` describe the own launch. All other fields
+// describe the whole job, and are merged with the other daemons' records. `ends_at` is 0 until a
+// trainer finishes, and then one more than its step.
 //
 // The daemon calls LaunchChanged, Admit and Steer as news comes from its launcher, other daemons
 // and operators, and Tick on a timer. Before it exits, it polls MustStay until that is false.
-// `record_` is a read-only view of `replicated_`, which the daemons share.
 #include "daemon/core/job/job.h"
 
 #include <algorithm>
@@ -38,8 +46,8 @@ constexpr absl::Duration kLostMachineAwaited = absl::Seconds(15);
 // Whether the run has started and trains a model. Some runs only serve to copy data.
 bool HasStartedTraining(const Run& run) { return run.started() && !run.config().is_transfer; }
 
-// The highest step of the replicas of `run`, or only of those on `node`. For a run that counts no
-// steps it is the newest gossip round.
+// The highest step of the replicas of `run` on `node`, or on all nodes if that is zero. For a run
+// that counts no steps it is the newest gossip round.
 uint64_t Progress(const Run& run, NodeId node) {
   if (!run.config().counts_steps) return Value(run.newest_round());
   uint64_t step = 0;
@@ -57,15 +65,25 @@ uint64_t JobProgress(const RunTable& runs, NodeId node = {}) {
   return progress;
 }
 
-// Whether a replica on `node` has got past waiting: it has a first round, trains, has the run's
-// weights, or has left in order.
+// Whether a replica on `node` has got past waiting to enter `run`.
 bool HasTrainedOn(const Run& run, NodeId node) {
   return std::ranges::any_of(run.members(), [node](const auto& entry) {
     const ReplicaInfo& info = entry.second.info;
-    return entry.second.node == node &&
-           (info.active_from != kNoRound || TakesPart(info.state) || info.record.lineage != 0 ||
-            info.state == ReplicaState::kLeft);
+    const bool has_first_round = info.active_from != kNoRound;
+    const bool has_weights_of_run = info.record.lineage != 0;
+    return entry.second.node == node && (has_first_round || TakesPart(info.state) ||
+                                         has_weights_of_run || info.state == ReplicaState::kLeft);
   });
+}
+
+// Whether another daemon's record shows that it has received how the launch on `machine` has ended:
+// the job's end, whether that machine has finished, and any failure.
+bool KnowsEndOf(MachineId machine, const JobRecord& theirs, const JobRecord& ours) {
+  const bool knows_job_end = theirs.ends_at >= ours.ends_at;
+  const bool agrees_on_finish =
+      theirs.finished.contains(machine) == ours.finished.contains(machine);
+  const bool lacks_failure = !ours.failure.empty() && theirs.failure.empty();
+  return knows_job_end && agrees_on_finish && !lacks_failure;
 }
 
 }  // namespace
@@ -116,33 +134,47 @@ void Job::Tick() {
 void Job::Steer(JobOrders orders) {
   if (!is_launched()) return;
   orders.is_evicted |= orders_.is_evicted;
+  if (orders == orders_) return;
   if (orders.stopped_runs != orders_.stopped_runs) {
     stop_received_at_ = context_->now();
     outlasts_stop_ = false;
-  } else if (orders.trainer_stops == orders_.trainer_stops &&
-             orders.is_evicted == orders_.is_evicted) {
-    return;
   }
   orders_ = std::move(orders);
   NotifyLauncherOfChange();
 }
 
+// Whether a trainer has finished and no replica trains, as far as this daemon knows so far.
+bool Job::SeemsOver() const { return ends() && !Trains(); }
+
+// A daemon that has never trained may not know the living replicas yet, so it waits a little.
+bool Job::IsOver() const {
+  const bool knows_replicas =
+      record_.has_trained || context_->now() >= replicated_.end_received_at() + kNewsDelayMax;
+  return SeemsOver() && knows_replicas;
+}
+
+// Whether the job has a first machine that is not this one, has not finished, and does not answer.
+bool Job::IsFirstMachineLost() const {
+  const bool has_found_job = record_.id != 0;  // only a first machine draws an id
+  const bool answers = std::ranges::any_of(
+      Present(), [](const auto& entry) { return entry.second != nullptr && entry.second->opens; });
+  return has_found_job && !launch_.opens && !record_.first_node_has_finished && !answers;
+}
+
 // Derives the JobState for the launcher, and sends it if it has changed.
 void Job::NotifyLauncherOfChange() {
-  const std::map<NodeId, const RemoteLaunch*> present = Present();
-  const bool seems_over = record_.ends_at != 0 && !Trains();
-  state_.is_over = seems_over && (record_.has_trained ||
-                                  context_->now() >= replicated_.end_received_at() + kNewsDelayMax);
-  const bool has_peer_record =
-      std::ranges::any_of(present, [](const auto& entry) { return entry.second != nullptr; });
-  // has_met tells the launcher that this daemon knows whether the job is over. awaits_next_job,
-  // which Admit sets, says that it has found only a job that this machine has already finished.
-  state_.has_met = state_.is_over || (has_peer_record && !seems_over);
-  state_.awaits_next_job &= !has_peer_record && !launch_.opens;
-  const bool first_node_answers = std::ranges::any_of(
-      present, [](const auto& entry) { return entry.second != nullptr && entry.second->opens; });
-  state_.first_node_is_lost =
-      record_.id != 0 && !launch_.opens && !record_.first_node_has_finished && !first_node_answers;
+  const bool has_peer_in_job =
+      std::ranges::any_of(Present(), [](const auto& entry) { return entry.second != nullptr; });
+  state_.is_over = IsOver();
+  // A joining launcher waits for has_met, which says that this daemon knows whether the job is
+  // over. It stays false while the job only seems to be over.
+  const bool is_known_to_go_on = has_peer_in_job && !SeemsOver();
+  state_.has_met = state_.is_over || is_known_to_go_on;
+  // Admit sets this when it finds a job that has finished. The wait ends with a peer of the next
+  // job. A first machine starts that job itself.
+  if (has_peer_in_job || launch_.opens) state_.awaits_next_job = false;
+  state_.first_node_is_lost = IsFirstMachineLost();
+  // A local trainer that was asked to stop counts at once, even while the others still save.
   state_.is_stopped = orders_.trainer_stops || HasStopped();
   state_.is_evicted = orders_.is_evicted;
   state_.hopeless = WhyHopeless();
@@ -152,19 +184,23 @@ void Job::NotifyLauncherOfChange() {
   context_->Emit(NotifyLauncher{state_});
 }
 
-// The daemon delays its exit for three reasons: a lost machine may return, some daemons have not
-// confirmed how this launch ended, or machines may still call a first machine that has failed.
+// Returns whether the exiting daemon must still stay. Each call also brings the launcher up to
+// date, so that it has the job's final state, and can tell the user of a wait for a lost machine.
 bool Job::MustStay() {
   if (!is_launched()) return false;
   NotifyLauncherOfChange();
+  const bool awaits_lost = launch_.has_finished && ends() && AwaitsLostMachine();
+  if (awaits_lost) state_.awaits_lost = true;  // goes out with the next notification
+
+  // The launcher's last message has told how the launch ended. All other launches should hear it.
   const absl::Duration since_end = context_->now() - changed_at_;
   const bool all_know = std::ranges::all_of(Present(), [](const auto& entry) {
-    return entry.second != nullptr && (entry.second->machine == 0 || entry.second->knows_our_end);
+    const RemoteLaunch* other = entry.second;
+    return other != nullptr && (!other->has_launcher() || other->knows_our_end);
   });
-  const bool others_may_call = launch_.opens && !has_begun() && !launch_.failure.empty() &&
-                               others_.size() + 1 < launch_.replicas;
-  const bool awaits_lost = launch_.has_finished && record_.ends_at != 0 && AwaitsLostMachine();
-  state_.awaits_lost |= awaits_lost;
+  // If the first machine fails before the job begins, some machines may not have called it yet.
+  const bool has_failed_to_open = launch_.opens && !has_begun() && !launch_.failure.empty();
+  const bool others_may_call = has_failed_to_open && others_.size() + 1 < launch_.replicas;
   return awaits_lost || (!all_know && since_end < kLingerAfterEnd) ||
          (others_may_call && since_end < kLingerAfterFailure);
 }
@@ -175,10 +211,10 @@ bool Job::AwaitsLostMachine() const {
   if (launch_.is_fixed) return false;
   return std::ranges::any_of(others_, [this](const auto& entry) {
     const Peer* peer = context_->mesh().Find(entry.first);
-    const MachineId machine = entry.second.machine;
-    if (machine == 0 || peer == nullptr || !peer->silent()) return false;
+    const RemoteLaunch& other = entry.second;
+    if (!other.has_launcher() || peer == nullptr || !peer->silent()) return false;
     return context_->now() < peer->silence->since + kLostMachineAwaited &&
-           !record_.finished.contains(machine);
+           !record_.finished.contains(other.machine);
   });
 }
 
@@ -194,33 +230,34 @@ bool Job::Admit(const SyncMessage& message) {
     others_[message.self.node_id] = {};
     return true;
   }
+  // Different ids do not prove different jobs: a joining machine has no id yet, and a first machine
+  // that restarts draws a new one. The jobs differ only if one had finished before the other came.
+  // Otherwise Merge settles on one id.
   if (theirs.id != record_.id) {
-    state_.awaits_next_job |= IsOfLaterJob(record_, theirs);
-    if (IsOfLaterJob(record_, theirs) || IsOfLaterJob(theirs, record_)) return false;
+    const bool theirs_is_earlier = IsOfLaterJob(record_, theirs);
+    if (theirs_is_earlier) state_.awaits_next_job = true;
+    if (theirs_is_earlier || IsOfLaterJob(theirs, record_)) return false;
   }
   replicated_.Merge(theirs, message.uptime, context_->now());
   // A first machine that restarts would begin a second job unless it is called within seconds. So
   // its address is called regularly, until it has finished.
   if (theirs.opens) context_->mesh().KeepCalling(message.self.node_id);
   if (record_.first_node_has_finished) context_->mesh().KeepCalling({});  // zero: nobody
-  // Their record shows whether they have received how this launch ended.
-  const bool knows_end =
-      theirs.ends_at >= record_.ends_at &&
-      theirs.finished.contains(launch_.machine) == record_.finished.contains(launch_.machine);
   others_[message.self.node_id] = {
       .machine = theirs.machine,
       .opens = theirs.opens,
       .trainers = theirs.trainers,
       .has_trained = theirs.has_trained,
       .has_finished = theirs.trainers == 0 && theirs.finished.contains(theirs.machine),
-      .knows_our_end = knows_end && (record_.failure.empty() || !theirs.failure.empty())};
-  // The sender may leave before the next tick.
+      .knows_our_end = KnowsEndOf(launch_.machine, theirs, record_)};
+  // The sender reports the job's end, and may leave before the next tick.
   if (record_.has_trained && theirs.ends_at != 0) NotifyLauncherOfChange();
   return true;
 }
 
-// Whether another daemon that answers at the address of `node` may be the same machine, started
-// again. A machine that has finished is not expected back.
+// Whether the job wants the machine of `node` back, which it does unless that has finished. This is
+// asked when an unknown daemon answers at the address of `node`. It may be that machine after a
+// restart, and is then called.
 bool Job::Recalls(NodeId node) const {
   const auto found = others_.find(node);
   return is_launched() && (found == others_.end() || !found->second.has_finished);
@@ -268,7 +305,6 @@ bool Job::Trains() const {
 bool Job::HasStopped() const {
   const bool is_sure =
       record_.has_trained || state_.is_over || context_->now() >= stop_received_at_ + kNewsDelayMax;
-  // is_told_to_stop: some run was stopped, and outlasts_stop_ is not set.
   return is_told_to_stop() && is_sure && !Trains();
 }
 
@@ -280,7 +316,8 @@ void Job::NoteTrainingBeyondStop() {
   for (const auto& [run_id, run] : runs_) {
     if (!Trains(*run)) continue;
     // Each shard of a sharded model has a run of its own, whose name has a suffix.
-    if (orders_.stopped_runs.contains(std::string(WithoutShard(run_id)))) return;
+    const bool is_still_stopping = orders_.stopped_runs.contains(std::string(WithoutShard(run_id)));
+    if (is_still_stopping) return;
     other_trains = true;
   }
   outlasts_stop_ = other_trains;
@@ -289,7 +326,7 @@ void Job::NoteTrainingBeyondStop() {
 // Takes back the job's end if the others train on. A trainer may finish early, as one that only
 // helps for an hour, and its machine may then join again.
 void Job::ReopenIfTrainingGoesOn() {
-  if (record_.ends_at == 0) return;
+  if (!ends()) return;
   const uint64_t progress = JobProgress(runs_);
   // The others may still take their last steps. Only progress beyond those counts.
   if (context_->now() < replicated_.end_received_at() + kLastStepsTime)

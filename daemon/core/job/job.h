@@ -40,6 +40,8 @@ struct JobOrders {
   std::set<std::string> stopped_runs = {};  // without those of which a replica could not save
   bool trainer_stops = false;               // a trainer of this daemon is obeying a stop
   bool is_evicted = false;                  // final for the launch
+
+  friend bool operator==(const JobOrders&, const JobOrders&) = default;
 };
 
 class Job {
@@ -62,6 +64,7 @@ class Job {
   // Whether a trainer of the job has finished.
   bool ends() const { return record_.ends_at != 0; }
   // Whether the daemon must delay its exit, because others do not know yet how its launch ended.
+  // Like Tick, it emits NotifyLauncher after a change.
   bool MustStay();
 
   // --- other daemons ---
@@ -70,13 +73,14 @@ class Job {
   JobRecord Record() const;
   // Takes in the record of a sync. False: its sender is of another job, and must be ignored.
   bool Admit(const SyncMessage& message);
-  // Whether another daemon that answers at the address of `node` may be the same machine, started
-  // again.
+  // Whether the job wants the machine of `node` back if that restarts as another node. It does
+  // unless the machine has finished.
   bool Recalls(NodeId node) const;
 
   // --- runs (job_founding.cc) ---
 
-  // Why no trainer may enter the run, for the user. Empty: one may.
+  // Why no trainer may enter the run, for the user. Empty: one may. The launcher is told of a
+  // refusal.
   std::string Refusal(const std::string& run_id, const RunConfig& config);
   // What must still happen before the replicas `waiting` may start `run`, for the user. Empty:
   // nothing.
@@ -100,6 +104,8 @@ class Job {
     bool has_trained = false;
     bool has_finished = false;
     bool knows_our_end = false;  // it has received how this launch ended
+
+    bool has_launcher() const { return machine != 0; }
   };
 
   bool is_launched() const { return launch_.machine != 0; }  // by a launcher
@@ -116,6 +122,9 @@ class Job {
   // Takes back the job's end if the others train on.
   void ReopenIfTrainingGoesOn();
   void NotifyLauncherOfChange();
+  bool SeemsOver() const;  // a trainer has finished, and no known replica trains
+  bool IsOver() const;     // likewise, and this daemon has had time to learn of all replicas
+  bool IsFirstMachineLost() const;
   // Notices when an operator has stopped only some of the job's runs.
   void NoteTrainingBeyondStop();
   // Whether a reachable replica trains in that run, or in any.

@@ -1,7 +1,7 @@
 // Decides whether the trainers of a `weightmesh run` job may start (*found*) a training run, and
 // words the reasons for the user if not. A *launch* is one execution of that command on one
 // machine. The job's *first machine* (the one that `opens`) starts it, and the others are told to
-// join.
+// join. A *run* is a named group of replicas that train one model, and a job may have several.
 //
 // A run that starts at the wrong time could overwrite a trained model. So these rules hold:
 //
@@ -18,7 +18,7 @@
 //   says that the job may be running already. is_fixed means a fixed set of machines, as under
 //   Slurm.
 // - record_: `runs` has the job's runs that have started, and the job *has begun* once there is
-//   one. ends_at is not 0 once a trainer has finished. has_trained says that this machine has been
+//   one. ends() is true once a trainer has finished. has_trained says that this machine has been
 //   in a started run.
 // - others_: the other daemons' launches. Present() has those that answer, with null for one whose
 //   record has not come yet.
@@ -65,8 +65,8 @@ bool AwaitsStart(const Run& run) { return !run.started() && !run.config().is_tra
 
 }  // namespace
 
-// Returns why a trainer may not enter the run, or an empty string. After one run has ended, the
-// first machine's script may still begin another one.
+// Returns why a trainer may not enter the run, or an empty string, and tells the launcher of a
+// refusal. After one run has ended, the first machine's script may still begin another one.
 std::string Job::Refusal(const std::string& run_id, const RunConfig& config) {
   if (config.is_transfer) return "";
   const bool has_stopped = HasStopped();  // by an operator, and no replica trains any more
@@ -91,19 +91,23 @@ std::string Job::Obstacle(const Run& run, const std::vector<ReplicaId>& waiting)
   }
   const bool has_started_before = record_.runs.contains(run.key());
   // The job is ending or being stopped. Only a machine that has trained may still start a new run.
-  if ((record_.ends_at != 0 || is_told_to_stop()) && (has_started_before || !record_.has_trained))
+  if ((ends() || is_told_to_stop()) && (has_started_before || !record_.has_trained))
     return "waits for the end of the job";
 
+  // A launch that has never trained may run no trainer at all, so it is awaited only for a while.
   const bool awaits_untried_launches = context_->now() < waits_since_ + kTrainerAwaited;
+  const auto may_bring_trainer = [&](const RemoteLaunch* other) {
+    if (other == nullptr) return true;  // its record has not come yet
+    return other->trainers > 0 && (other->has_trained || awaits_untried_launches);
+  };
   // Look for a trainer of the first machine, and for machines whose trainers are still missing. A
-  // daemon without a launcher (machine 0) counts as a first machine.
+  // daemon without a launcher counts as a first machine.
   bool has_first_machine = launch_.opens && IsOn(run, waiting, context_->self().node_id);
   std::string awaited_address;
   for (const auto& [node, other] : present) {
     if (IsOn(run, waiting, node)) {
-      has_first_machine |= other != nullptr && (other->opens || other->machine == 0);
-    } else if (other == nullptr ||
-               (other->trainers > 0 && (other->has_trained || awaits_untried_launches))) {
+      has_first_machine |= other != nullptr && (other->opens || !other->has_launcher());
+    } else if (may_bring_trainer(other)) {
       awaited_address = context_->mesh().Find(node)->info.control_address;
     } else if (other->opens && other->trainers > 0) {
       // The first machine is there, but its command has brought no trainer, so it only connects the
@@ -112,6 +116,7 @@ std::string Job::Obstacle(const Run& run, const std::vector<ReplicaId>& waiting)
     }
   }
   if (has_first_machine && !has_started_before) return "";
+  // Only the job's first run needs the first machine. A later one may begin on any machine.
   const bool is_later_run = has_begun() && !has_started_before;
   if (!has_first_machine && !is_later_run && !HasTrainedWeights(run, waiting)) {
     return "waits for a trainer of the job's first machine, or for one with a checkpoint: a "
@@ -155,7 +160,7 @@ bool Job::HasSettings(const Run& run) const {
 size_t Job::TrainersPresent() const {
   size_t trainers = launch_.trainers;
   for (const auto& [node, other] : Present()) {
-    trainers += other == nullptr || other->machine == 0 ? 1 : other->trainers;
+    trainers += other == nullptr || !other->has_launcher() ? 1 : other->trainers;
   }
   return trainers;
 }
@@ -179,13 +184,13 @@ std::string Job::DescribeLoss() const {
 // Returns the loss that keeps a waiting run from ever starting, or an empty string.
 std::string Job::WhyHopeless() const {
   std::string loss = DescribeLoss();
-  if (loss.empty() || record_.ends_at != 0) return "";  // a finished job awaits nobody
+  if (loss.empty() || ends()) return "";  // a finished job awaits nobody
   // A daemon whose launch is unknown, or that has no launcher, may be the first machine.
   const bool has_first_machine =
       (launch_.opens && launch_.trainers > 0) ||
       std::ranges::any_of(Present(), [](const auto& entry) {
         const RemoteLaunch* other = entry.second;
-        return other == nullptr || other->machine == 0 || (other->opens && other->trainers > 0);
+        return other == nullptr || !other->has_launcher() || (other->opens && other->trainers > 0);
       });
   for (const auto& [run_id, run] : runs_) {
     if (!AwaitsStart(*run)) continue;
@@ -200,7 +205,7 @@ std::string Job::WhyHopeless() const {
 }
 
 // Warns once if a replica waits here while a trainer of the job is in a run of another name. That
-// usually means that the machines were given different run ids.
+// usually means that the machines were given different run ids. Also updates waits_since_.
 void Job::WarnOfOtherRuns() {
   const NodeId self = context_->self().node_id;
   const auto waiting_entry = std::ranges::find_if(runs_, [&](const auto& entry) {
@@ -210,7 +215,7 @@ void Job::WarnOfOtherRuns() {
   const absl::Time now = context_->now();
   waits_since_ =
       waiting_entry == runs_.end() ? absl::InfiniteFuture() : std::min(waits_since_, now);
-  if (now < waits_since_ + kWarnsAfter) return;
+  if (now < waits_since_ + kWarnsAfter) return;  // always true if no replica waits
   const Run& waiting_run = *waiting_entry->second;
   // The ranks of a sharded replica have a run each, so a machine may rightly be in several runs. A
   // machine that is also in the waiting run is therefore ignored, unless the job has only this one.
