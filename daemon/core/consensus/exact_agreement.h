@@ -127,7 +127,7 @@ class ExactAgreement {
   void Inform(absl::string_view text);
 
   // Step 1, in exact_agreement_meeting.cc. `numbers` are those of the live replicas.
-  bool IsReady(const ReplicaInfo& info) const;  // whether that replica has called, too
+  bool HasCalled(const ReplicaInfo& info) const;  // whether that replica is in this consensus
   Round Unpublished() const;  // the first round that this replica can still publish
   void AnnounceRound();       // tells the others that round
   void AwaitOthers();         // plans the tree if the wait is over
@@ -135,7 +135,7 @@ class ExactAgreement {
   // For a consensus that needs all replicas.
   void PlanTreeOfAll(const std::vector<uint32_t>& numbers);
   // For one that may leave some out: acts on DecideConsensus.
-  void FollowMeeting(absl::Span<const Attendee> attendees, absl::Span<const uint32_t> numbers);
+  void FollowDecision(absl::Span<const Attendee> attendees, absl::Span<const uint32_t> numbers);
   void EndWithoutMean(ConsensusState state);
   void PlanTree(ConsensusDecision meeting, absl::Span<const uint32_t> numbers);
 

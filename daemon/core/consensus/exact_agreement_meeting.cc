@@ -19,6 +19,9 @@
 //   once it has given up on them, and *running* in both states. It is kNone if the trainer needs
 //   all replicas, as older ones do. is_repeat says that its weights are still the last result.
 // - record.round: the last round that it has published.
+//
+// While it waits, a caller publishes *idle* rounds, in which it pulls nothing and nobody reads it.
+// A *barrier* is a consensus in which no weights need to move.
 #include <algorithm>
 #include <utility>
 
@@ -37,24 +40,24 @@ constexpr uint64_t kFirstRoundAheadMax = 8;
 
 }  // namespace
 
-// Whether that replica has called this consensus. The difficulty is that its last report may be
-// old, and still describe the previous consensus. It may also be so new that it has already
-// finished this one, if that is only a barrier.
-// agreed_at_ and agreed_key_ are the last round and the key of this replica's last successful tree.
-bool ExactAgreement::IsReady(const ReplicaInfo& info) const {
+// Whether that replica has called this consensus. Its last report may be old, and still describe
+// the previous consensus. It may also be so new that the replica has already finished its part in
+// this one, if that is only a barrier.
+bool ExactAgreement::HasCalled(const ReplicaInfo& info) const {
   const ConsensusCall& theirs = info.attendance.call;
-  // Without a key, only its round numbers tell which consensus it means.
-  if (theirs.state == ConsensusCall::State::kNone || theirs.tree_key == 0) {
-    if (theirs.is_running() && AwaitsTree(info)) return true;
-    // It has announced a round after the last consensus, and either waits, or has already ended
-    // this one.
-    return info.ready_from > agreed_at_ &&
-           (AwaitsTree(info) || info.tree_ended_at >= own().info.ready_from);
+  const bool has_plan = theirs.state != ConsensusCall::State::kNone && theirs.tree_key != 0;
+  if (has_plan) {
+    // agreed_key_ is the key of this replica's last successful tree.
+    const bool is_previous_plan = theirs.tree_key == agreed_key_;
+    const bool has_gone_on = !AwaitsTree(info) && info.record.round > Value(info.tree_ended_at);
+    return theirs.is_running() && !is_previous_plan && !has_gone_on;
   }
-  // With a key, it must be another one than that of the last successful tree. If it has ended its
-  // tree, it must not have published anything since.
-  return theirs.is_running() && theirs.tree_key != agreed_key_ &&
-         (AwaitsTree(info) || info.record.round <= Value(info.tree_ended_at));
+  if (theirs.is_running() && AwaitsTree(info)) return true;
+  // Otherwise only round numbers tell which consensus it means. agreed_at_ is the last round of
+  // this replica's last successful tree.
+  const bool is_after_previous = info.ready_from > agreed_at_;
+  const bool has_ended_this_one = info.tree_ended_at >= own().info.ready_from;
+  return is_after_previous && (AwaitsTree(info) || has_ended_this_one);
 }
 
 // The first round that this replica can still publish for the tree.
@@ -74,11 +77,13 @@ void ExactAgreement::AwaitOthers() {
   looks_at_ = context_->now() + kConsensusPollInterval;
   Round first = Unpublished();
   for (const auto& [replica, member] : run_->members()) {
-    if (IsPresent(member) && IsReady(member.info)) first = std::max(first, member.info.ready_from);
+    if (IsPresent(member) && HasCalled(member.info))
+      first = std::max(first, member.info.ready_from);
   }
   const std::vector<uint32_t> numbers = MembersIn(first);  // the live replicas of that round
   std::vector<Attendee> attendees;
-  // The earliest round that another replica has trained in, and this one has not published.
+  // Becomes the earliest last training round of another replica that this one can still publish.
+  // It stays beyond the newest round if there is none.
   Round idle_round = Next(run_->newest_round());
   needs_all_ = !call().is_running();  // true: nobody may be left out
   for (uint32_t number : numbers) {
@@ -86,31 +91,32 @@ void ExactAgreement::AwaitOthers() {
     // knows_tree and knows_meetings are false for a daemon whose software is too old to have the
     // tree, or to leave replicas out.
     if (!other.knows_tree) return Withdraw(absl::StrCat("update the daemon of ", other.name));
-    const bool is_ready = IsReady(other);
+    const bool has_called = HasCalled(other);
     // gossips_in is the last round in which it has gossiped for a consensus. It will not come to a
     // tree. called_from_ is the round at which this replica's trainer has called.
-    if (!is_ready && other.gossips_in >= called_from_) {
+    if (!has_called && other.gossips_in >= called_from_) {
       return Withdraw(
           absl::StrCat("replica ", other.name,
                        " has fallen back to gossip, or its library is too old for the exact mean"));
     }
     // With a daemon or a trainer of an earlier release, the consensus cannot leave anybody out.
-    needs_all_ |= !other.knows_meetings || (is_ready && !other.attendance.call.is_running());
-    attendees.push_back({.info = &other, .calls = is_ready});
+    const bool has_old_trainer = has_called && !other.attendance.call.is_running();
+    needs_all_ |= !other.knows_meetings || has_old_trainer;
+    attendees.push_back({.info = &other, .calls = has_called});
     const Round last_training_round =
-        is_ready ? Round{Value(other.ready_from) - 1} : other.published_round;
+        has_called ? Round{Value(other.ready_from) - 1} : other.published_round;
     if (last_training_round >= Unpublished())
       idle_round = std::min(idle_round, last_training_round);
   }
   needs_all_ |= std::ranges::count(numbers, own().number) == 0;  // this one joins or leaves
   if (!needs_all_) {
-    FollowMeeting(attendees, numbers);
+    FollowDecision(attendees, numbers);
   } else if (std::ranges::all_of(attendees, &Attendee::calls)) {
     PlanTreeOfAll(numbers);
   }
   const bool has_closed = call().state == ConsensusCall::State::kClosed;
-  // No idle round is taken once the tree has begun, or once this replica's first round is final.
-  // Setting next_ lets the trainer publish that round.
+  // Setting next_ lets the trainer publish the idle round. None is taken once the wait has ended
+  // (!is_ready()), or once closing has made this replica's first round final.
   if (is_ready() && !has_closed && idle_round <= run_->newest_round()) next_ = idle_round;
 }
 
@@ -142,8 +148,8 @@ void ExactAgreement::PlanTreeOfAll(const std::vector<uint32_t>& numbers) {
 }
 
 // Acts on DecideConsensus: keeps waiting, closes the call, ends it, or plans the tree.
-void ExactAgreement::FollowMeeting(absl::Span<const Attendee> attendees,
-                                   absl::Span<const uint32_t> numbers) {
+void ExactAgreement::FollowDecision(absl::Span<const Attendee> attendees,
+                                    absl::Span<const uint32_t> numbers) {
   // All callers must be in the same attempt, so take the highest.
   for (const Attendee& each : attendees) {
     if (!each.calls || each.info->attendance.call.attempt <= call().attempt) continue;
@@ -164,6 +170,7 @@ void ExactAgreement::FollowMeeting(absl::Span<const Attendee> attendees,
   if (decision.next == ConsensusDecision::Next::kClose) {
     call().state = ConsensusCall::State::kClosed;
     AnnounceRound();
+    // `attendees` points to the live entries, so this second decision sees the closed call.
     decision = DecideConsensus(attendees, place, times);
   }
   switch (decision.next) {
@@ -190,7 +197,7 @@ void ExactAgreement::EndWithoutMean(ConsensusState state) {
 // Turns the decision into a tree, unless this replica is alone or another member has planned
 // differently. decision.members indexes into `numbers`. absent_ gets the other live replicas.
 void ExactAgreement::PlanTree(ConsensusDecision decision, absl::Span<const uint32_t> numbers) {
-  if (numbers.size() == 1) return Withdraw("");
+  if (numbers.size() == 1) return Withdraw("");  // alone in the run; an empty reason is not logged
   if (decision.members.size() == 1) {
     EndWithoutMean(ConsensusState::kNobodyCame);
     meeting_ = std::move(decision);
@@ -215,8 +222,8 @@ void ExactAgreement::PlanTree(ConsensusDecision decision, absl::Span<const uint3
   for (uint32_t number : members_) key = Hash64({key, run_->MemberAt(number).info.replica_id.low});
   for (uint32_t receiver : decision.receivers) key = Hash64({key, receiver});
   key |= 1;  // 0 would mean that there is no plan
-  // If a member follows another plan, a new attempt makes all of them plan again. A replica that is
-  // no member of that attempt goes on waiting.
+  // If a member follows another plan, this replica stays in the wait, and raises its attempt. That
+  // makes all members plan again.
   for (uint32_t number : members_) {
     const uint64_t theirs = run_->MemberAt(number).info.attendance.call.tree_key;
     if (theirs == 0 || theirs == key) continue;

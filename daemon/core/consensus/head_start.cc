@@ -57,7 +57,7 @@ void HeadStart::Trained(uint64_t stop) {
     const absl::Time before = std::exchange(stepped_at_, context_->now());
     const auto steps = static_cast<int64_t>(record.step - record.previous_step);
     if (before != absl::InfinitePast()) step_times_.Add((stepped_at_ - before) / steps);
-    if (first_step_ == 0) first_step_ = record.step;
+    if (first_trained_step_ == 0) first_trained_step_ = record.step;
   }
   const auto steps_left = static_cast<int64_t>(stop - std::min(stop, record.step));
   info.attendance.time_to_stop =
@@ -72,6 +72,8 @@ void HeadStart::Averages(uint64_t step) {
   SetAhead(attendance.call.is_at_stop && attendance.call.step > step, step);
 }
 
+// Sets the flag, and records that the run is now seen at `run_step`. That restarts the time for
+// kHeadStartMax.
 void HeadStart::SetAhead(bool is_ahead, uint64_t run_step) {
   run_step_ = run_step;
   run_waited_at_ = context_->now();
@@ -128,17 +130,20 @@ void HeadStart::CompareWithRun() {
     newest_round = std::max(newest_round, other.record.round);
   }
   const bool has_lapsed = is_ahead() && context_->now() >= run_waited_at_ + kHeadStartMax;
-  // If the holders do not outnumber those that are ahead, there is no run left to defer to.
+  // If the holders do not outnumber those that are ahead, there is no run left to defer to. Nor is
+  // there if the run has stood still for kHeadStartMax, and so probably hangs.
   if (steps.size() <= ahead_count || has_lapsed) {
     info.attendance.is_new = false;
     return SetAhead(false, /*run_step=*/0);
   }
   std::ranges::sort(steps);
   // A replica is no longer new once an older one has reached the first step that it has trained.
-  if (first_step_ != 0 && steps.back() >= first_step_ && !is_ahead()) {
+  const bool has_trained = first_trained_step_ != 0;
+  if (has_trained && steps.back() >= first_trained_step_ && !is_ahead()) {
     if (std::exchange(info.attendance.is_new, false)) context_->TellHosts();
   }
   if (is_ahead()) {
+    // The run's step is the median of the holders' steps.
     const uint64_t median = steps[steps.size() / 2];
     has_run_gone_on_ = median > run_step_;
     if (median >= StepOf(info)) SetAhead(false, /*run_step=*/0);
@@ -146,9 +151,10 @@ void HeadStart::CompareWithRun() {
   }
   // A replica that rejoins may just be much faster than the others, and would have to join again
   // and again. So it counts as ahead only if they have not trained since their last consensus.
+  const bool may_just_be_faster = returns_ && !others_are_resting;
   // Only in lockstep, where each replica takes part in every round, do round numbers show a lead.
-  const bool may_be_ahead = info.attendance.is_new && (!returns_ || others_are_resting) &&
-                            run_->config().mode == Mode::kLockstep;
+  const bool may_be_ahead =
+      info.attendance.is_new && !may_just_be_faster && run_->config().mode == Mode::kLockstep;
   const bool has_left_them_behind =
       info.record.round >= newest_round + kRoundsOfHeadStart && info.record.step > steps.back();
   if (may_be_ahead && has_left_them_behind) SetAhead(true, steps.back());

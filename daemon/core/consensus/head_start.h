@@ -65,8 +65,8 @@ class HeadStart {
   const ReplicaId replica_;
   Run* const run_;
   StepContext* const context_;
-  bool returns_ = false;     // as given to Join
-  uint64_t first_step_ = 0;  // that a new replica has trained; 0: none yet
+  bool returns_ = false;             // as given to Join
+  uint64_t first_trained_step_ = 0;  // 0: none yet
   uint64_t run_step_ = 0;
   absl::Time run_waited_at_;      // when the run was last seen waiting
   bool has_run_gone_on_ = false;  // it has trained beyond run_step_

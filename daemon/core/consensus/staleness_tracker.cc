@@ -6,7 +6,8 @@
 //
 // - The weights are *outdated* if the replica waits in a *consensus* (an exact average, computed
 //   along a *tree*) while living replicas train far beyond it.
-// - missed_step_ is set if replicas that are now gone had trained or averaged without it.
+// - If replicas that are now gone had trained or averaged without it, missed_step_ is the step that
+//   they reached. Otherwise it is 0.
 //
 // In both cases the replica is *apart*: its model does not count as the run's. It is also apart if
 // it trains on while the run waits in a consensus (it is *ahead*, which head_start_ decides), or
@@ -38,25 +39,31 @@ namespace {
 // part. They then lack the run's final model.
 bool HasAgreedWithoutTheRest(const Run& run, const ReplicaInfo& gone) {
   // Only software in which a consensus may leave replicas out announces a key for its tree.
-  const bool knew_members = gone.attendance.call.tree_key != 0;
-  if (knew_members && gone.attendance.call.state == ConsensusCall::State::kOver &&
-      gone.attendance.agreed_round < gone.tree_ended_at) {
-    return false;  // they were a minority
-  }
+  const bool could_leave_out = gone.attendance.call.tree_key != 0;
+  // A minority's tree is not recorded in agreed_round, and its result is not the run's model.
+  const bool was_minority = could_leave_out &&
+                            gone.attendance.call.state == ConsensusCall::State::kOver &&
+                            gone.attendance.agreed_round < gone.tree_ended_at;
+  if (was_minority) return false;
   // Its last act must have been a consensus, either by the tree or by gossip.
   const bool by_tree = gone.tree_ended_at != kNoRound && gone.tree_ended_at == gone.published_round;
-  // stops_after is the last round of a consensus by gossip.
-  if (!by_tree && gone.stops_after == kNoRound) return false;
+  const bool by_gossip = gone.stops_after != kNoRound;  // the last round of such a consensus
+  if (!by_tree && !by_gossip) return false;
   const auto took_part = [&](const auto& entry) {
     const ReplicaInfo& info = entry.second.info;
     // active_from is a joiner's first round, and kNoRound for a replica that has started the run.
-    if (!IsPresent(entry.second) || info.active_from > gone.published_round) return false;
+    const bool has_joined_later = info.active_from > gone.published_round;
+    if (!IsPresent(entry.second) || has_joined_later) return false;
     if (!by_tree) return true;  // gossip reaches all that were in the run
     const bool has_ended_tree = info.tree_ended_at >= gone.tree_ended_at;
-    if (knew_members && gone.attendance.agreed_round == gone.tree_ended_at) return has_ended_tree;
-    // That tree needed all replicas. But it may have ended before its members learnt of a joiner.
-    const bool is_founder = info.active_from == kNoRound;
-    return is_founder || gone.state != ReplicaState::kLeft || has_ended_tree;
+    const bool is_recorded = gone.attendance.agreed_round == gone.tree_ended_at;
+    if (could_leave_out && is_recorded) return has_ended_tree;
+    // Otherwise the tree counts as one of all replicas. The exception is a joiner that has not
+    // ended it, while `gone` has left in order: the tree may have ended before its members learnt
+    // of that joiner.
+    const bool is_joiner = info.active_from != kNoRound;
+    const bool was_overlooked = is_joiner && !has_ended_tree && gone.state == ReplicaState::kLeft;
+    return !was_overlooked;
   };
   return std::none_of(run.members().begin(), run.members().end(), took_part);
 }
@@ -76,11 +83,13 @@ uint64_t FindMissedStep(const Run& run, uint64_t step) {
   return missed;
 }
 
+// `returns`: the replica has been in the run before.
 void StalenessTracker::Join(bool returns) {
   head_start_.Join(returns);
   overrun_.Join();
 }
 
+// `stop` is the step at which the trainer's loop ends, or 0 if that is unknown.
 void StalenessTracker::Trained(uint64_t stop) {
   head_start_.Trained(stop);
   overrun_.Trained(stop);
@@ -119,7 +128,7 @@ void StalenessTracker::Agreed(Round last, const std::optional<ConsensusDecision>
     standstill_->SetStep(decision->step);
     if (JudgeModel(decision->census) == ModelOf::kMinority) return StayedAlone();
     standstill_->ForgetPause();
-  } else if (was_outdated) {
+  } else if (was_outdated) {  // the mean has brought it the others' training
     standstill_->StepReached(context_->LeadOf(*run_).step);
   }
   info.attendance.agreed_round = last;
@@ -127,12 +136,13 @@ void StalenessTracker::Agreed(Round last, const std::optional<ConsensusDecision>
   overrun_.Agreed(last, info.attendance.agreed_step);
 }
 
+// The call has ended without the run's mean. The weights are outdated if the run is far ahead.
 void StalenessTracker::StayedAlone() {
   own().is_outdated = knows_step_ && standstill_->MissedSteps(context_->LeadOf(*run_).step);
 }
 
 // Whether more replicas are near this one's step than are far beyond it. Those far behind, new or
-// outdated do not count.
+// outdated do not count. It is false if this replica's weights are already outdated.
 bool StalenessTracker::HaveMostStayed() const {
   if (own().is_outdated) return false;
   const uint64_t near = standstill_->StepsOfStandstill();
@@ -202,8 +212,8 @@ void StalenessTracker::UpdateOutdated(bool waits, bool is_behind, uint64_t highe
   const auto waits_with_most = [&] {
     return info.attendance.call.is_running() && HaveMostStayed();
   };
-  const bool is_outdated =
-      is_behind && (info.is_outdated || (waits && knows_step_ && !waits_with_most()));
+  const auto is_left_waiting = [&] { return waits && knows_step_ && !waits_with_most(); };
+  const bool is_outdated = is_behind && (info.is_outdated || is_left_waiting());
   if (info.is_outdated == is_outdated) return;
   info.is_outdated = is_outdated;
   context_->TellHosts();

@@ -84,7 +84,7 @@ void FirstCopy::Continue() {
       return Close();
     case FirstWeights::Action::kWait:
       // Most founders cannot be reached, and may be choosing other weights. The timeout in Copy
-      // stands still meanwhile.
+      // stands still meanwhile, so both of its times move forward by the same amount.
       began_at_ += context_->now() - progress_at_;
       progress_at_ = context_->now();
       return;
@@ -104,6 +104,8 @@ void FirstCopy::Copy(const FirstWeights& weights) {
   }
   const absl::Time now = context_->now();
   const bool is_whole = std::find(in_arena_.begin(), in_arena_.end(), false) == in_arena_.end();
+  // The time without progress that a holder accepts grows with the time that the copy has taken.
+  const bool has_stalled = now - progress_at_ >= kTimeoutMin + 2 * (progress_at_ - began_at_);
   if (own().weights_tag != tag_) {  // this replica is a taker
     // A segment has only one place, so no pass begins while a transfer of the last one may write.
     if (!sink_->IsIdle()) return;
@@ -111,9 +113,8 @@ void FirstCopy::Copy(const FirstWeights& weights) {
     if (now >= next_pass_at_) BeginPass(weights);
   } else if (!is_whole) {  // a holder, whose weights are not in the arena yet
     Assign(CopyTask::kOffer);
-  } else if (IsIdle() && now - progress_at_ >= kTimeoutMin + 2 * (progress_at_ - began_at_)) {
-    // A holder gives up on the takers after a time without progress, which grows with the time that
-    // the copy has taken so far.
+  } else if (IsIdle() && has_stalled) {
+    // The holder gives up on the takers.
     context_->Emit(
         Log{LogLevel::kWarning,
             absl::StrCat(
@@ -131,6 +132,8 @@ void FirstCopy::BeginPass(FirstWeights weights) {
     if (!in_arena_[segment] && weights.holders.size() > 1)
       std::erase(weights.holders, sources_[segment]);
   }
+  // The sink runs a pass like a gossip round, whose `view` lists the run's replicas. Those are
+  // named by their numbers in the run.
   const uint32_t number = *run_->NumberOf(replica_);
   RoundPlan plan{.round = Round{tag_},
                  .kind = RoundKind::kFirstCopy,
@@ -236,13 +239,15 @@ bool FirstCopy::Serve(const PullRequest& request) {
   const bool is_there = tag_ != 0 && Value(request.round) == tag_ && in_arena_[segment];
   if (!closed_ && !is_there) return false;
   const Member* reader = run_->Find(request.reader);
-  if (closed_ || reader == nullptr || reader->node != request.peer) {
+  const bool is_from_member = reader != nullptr && reader->node == request.peer;
+  if (closed_ || !is_from_member) {
     Answer(request, wire::Verdict::kDead);
   } else if (!transfers_.HasRoom(request.peer)) {
     Answer(request, wire::Verdict::kBusy);
-  } else if (!transfers_.Add({request, reader->number, kFirstCopySlot, request.round,
-                              segment_bytes_[segment]})) {
-    Answer(request, wire::Verdict::kQueued);
+  } else {
+    const bool has_started = transfers_.Add(
+        {request, reader->number, kFirstCopySlot, request.round, segment_bytes_[segment]});
+    if (!has_started) Answer(request, wire::Verdict::kQueued);
   }
   return true;
 }

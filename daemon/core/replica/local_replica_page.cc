@@ -40,6 +40,7 @@ void LocalReplica::UpdateTrainer() {
   // The last round that this replica has behind it, whether published or skipped.
   Round last_own_round = std::max(source_.passed_round(), run_->founding().start_round);
   if (active_from > Next(last_own_round)) last_own_round = Round{Value(active_from) - 1};
+  // In *lockstep* mode a trainer waits for each round's exchange before it trains on.
   const bool lockstep = run_->config().mode == Mode::kLockstep;
   // In lockstep a replica takes every round, unless it was left behind. In the other modes it jumps
   // to the run's newest round, because nobody keeps the weights of older ones.
@@ -59,8 +60,9 @@ void LocalReplica::UpdateTrainer() {
   page.publish_wait = times_.publish_wait;
   page.collect_wait =
       kCollectSlack + (waits_for_all ? times_.round_deadline : times_.overlap_grace);
+  // The replica takes part in the rounds from active_from until before leaves_at. A joiner learns
+  // its first round only when it has joined. For a replica that has ended, round 1 excludes all.
   page.active_from = joining ? kNoRound : std::max(active_from, Next(run_->founding().start_round));
-  // A replica that has ended takes part in no round any more, whatever round was announced.
   page.leaves_at = IsLive(state_) ? run_->MemberAt(own_).info.left_at : Round{1};
   if (IsLive(state_)) SetAgreement(&page);
   page.donor = ChooseDonor();
@@ -79,7 +81,7 @@ void LocalReplica::UpdateTrainer() {
 }
 
 // Shows the trainer that a joining replica asks it for its state or its weights. An invitation is
-// the id of the transfer to take part in.
+// the id of the transfer to take part in, or 0 if there is none.
 void LocalReplica::Invite(uint64_t invitation, uint64_t weights_invitation) {
   if (!started() || gone_) return;
   const uint64_t donor = ChooseDonor();
@@ -102,14 +104,15 @@ void LocalReplica::Ask(steering::Request request) {
 // it waited), whether its model is *apart* (it does not count as the run's), and the name of
 // another replica that waits in a consensus with outdated weights.
 void LocalReplica::UpdateStaleness() {
-  // The verdicts stay fixed while the mean is computed. is_ready: it waits for others to call.
-  if (!exact_.is_averaging()) staleness_.Update(exact_.is_ready());
+  // The verdicts stay fixed while the mean is computed.
+  const bool waits_for_callers = exact_.is_ready();
+  if (!exact_.is_averaging()) staleness_.Update(waits_for_callers);
   const ReplicaInfo* const waiter = staleness_.FindWaiter();
   const std::tuple verdicts(staleness_.is_outdated(), staleness_.is_apart(),
                             waiter != nullptr ? PackName(waiter->name) : PackedName{});
   auto written = std::tie(page_.is_outdated, page_.is_apart, page_.waiter);
   if (written == verdicts) return;
-  written = verdicts;
+  written = verdicts;  // assigns the three fields of page_
   context_->Emit(page_);
 }
 

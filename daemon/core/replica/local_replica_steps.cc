@@ -54,8 +54,9 @@ void LocalReplica::KeepWeights(uint64_t lineage, uint64_t step) {
 // The size of the run, as the trainer is told it. After a change of lineage the trainer compares it
 // with its former run. Then only replicas that really take part may count.
 uint32_t LocalReplica::CountReplicas() const {
-  const bool has_changed = newcomer_.lineage != 0 && newcomer_.lineage != lineage_;
-  if (!has_changed && !page_.keeps_weights) return run_->live_replicas();
+  // newcomer_ describes the weights with which this replica has come.
+  const bool takes_other_lineage = newcomer_.lineage != 0 && newcomer_.lineage != lineage_;
+  if (!takes_other_lineage && !page_.keeps_weights) return run_->live_replicas();
   return std::ranges::count_if(run_->members(), [this](const auto& entry) {
     const Member& member = entry.second;
     // It is in the run, some daemon hosts it, and its first round has come.
@@ -64,7 +65,8 @@ uint32_t LocalReplica::CountReplicas() const {
   });
 }
 
-// Cuts the trainer off if the weights that lead the run are no longer those that it has or copies.
+// Cuts the trainer off if the weights that lead the run are no longer those that it has or copies,
+// or if it has paused for too long. It also passes the news of the others on to the trainer.
 void LocalReplica::FollowLead() {
   if (TakesPart(state_) && started() && !gone_) UpdateStaleness();
   if (lineage_ == 0 || !started() || !IsLive(state_) || leaving_ || is_cut_off()) return;
@@ -73,19 +75,20 @@ void LocalReplica::FollowLead() {
   if (page_.keeps_weights && state_ == ReplicaState::kJoining) return;
   const Lead lead = context_->LeadOf(*run_);
   const ReplicaInfo& own = run_->MemberAt(own_).info;
-  // Either no replica holds any weights, or the best ones that are left are worse than those with
-  // which this joiner has come.
-  if (lead.lineage == 0 || (!has_published() && Outranks(newcomer_, lead))) {
+  const bool nobody_has_weights = lead.lineage == 0;
+  // The best weights that are left may be worse than those with which this joiner has come.
+  const bool own_are_better = !has_published() && Outranks(newcomer_, lead);
+  if (nobody_has_weights || own_are_better) {
     CutOff(absl::StrCat("replica ", own.name, " of run ", run_->run_id(),
                         " has lost the replicas whose weights it takes: it enters the run anew"));
   } else if (lead.lineage != lineage_) {
     CutOff(absl::StrCat("replica ", own.name, " of run ", run_->run_id(), " is at step ",
                         own.record.step, ", and others have come with weights of step ", lead.step,
                         ": it joins them"));
-  } else if (!CutOffIfStoodStill() && !has_published()) {
-    // In a run that counts steps, CutOffIfStoodStill calls CutOffIfMissedSteps. A trainer that
-    // stays and has not begun yet gets the run's latest progress in page_.
-    UpdateTrainer();
+  } else {
+    const bool has_cut_off = CutOffIfStoodStill();  // here that is CutOffIfMissedSteps
+    // A trainer that has not begun yet gets the run's latest progress in page_.
+    if (!has_cut_off && !has_published()) UpdateTrainer();
   }
 }
 
@@ -162,6 +165,7 @@ bool LocalReplica::CutOffIfBehind(const StepRecord& record) {
 // Records the step at which the trainer has just published its weights for a round.
 void LocalReplica::NoteStep(const Published& event) {
   ReplicaInfo& own = run_->MemberAt(own_).info;
+  // Before its first round the replica was at the step that its trainer was told to begin with.
   const uint64_t previous = has_published() ? own.record.step : page_.heard.step;
   // `marks` are counters that only trainers interpret. The daemon passes them on.
   own.record = {.lineage = lineage_,
@@ -176,9 +180,10 @@ void LocalReplica::NoteStep(const Published& event) {
   }
   plan_.record = own.record;
   const bool trains = !agreement_.Covers(event.round);
-  // A round within a consensus is no training, so it does not count as progress, unless it is the
-  // first.
-  if (trains || !has_published() || !own.attendance.call.is_running()) {
+  // A round within a running consensus call is no training, so it does not count as progress,
+  // unless it is the replica's first.
+  const bool only_waits = !trains && has_published() && own.attendance.call.is_running();
+  if (!only_waits) {
     standstill_.StepPublished(own.record.step, std::max(page_.heard.step, sink_->heard().step));
   }
   if (trains) {
@@ -200,7 +205,7 @@ void LocalReplica::NoteStep(const Published& event) {
 }
 
 // How far the run has trained, as the trainer is to be told. That normally arrives with the peers'
-// weights.
+// weights. Before the first round, this also notes when and at which step the trainer can begin.
 StepRecord LocalReplica::ReceivedRecord() {
   // A consensus may end without moving weights. The records then come from the members' reports.
   if (exact_.end().has_value()) {
@@ -224,10 +229,11 @@ StepRecord LocalReplica::ReceivedRecord() {
                   : RecordBefore(*run_, lineage_, own.active_from, [this](const Member& member) {
                       return context_->IsReachable(member);
                     });
-  // Note when the trainer can begin, so that CutOffIfBehind can time its first step.
-  const bool may_begin =
-      has_weights || (own.active_from != kNoRound && received.round + 1 >= Value(own.active_from));
-  if (may_begin && trains_since_ == absl::InfiniteFuture()) {
+  // Note once when the trainer can begin, so that CutOffIfBehind can time its first step. A joiner
+  // can when the others have published the round before its first one, active_from.
+  const bool is_joiner_due =
+      own.active_from != kNoRound && received.round + 1 >= Value(own.active_from);
+  if ((has_weights || is_joiner_due) && trains_since_ == absl::InfiniteFuture()) {
     trains_since_ = context_->now();
     first_step_ = received.step;
   }

@@ -1,7 +1,7 @@
 // Decides what a replica does after its trainer has asked for a *consensus*, an exact average of
 // the replicas' weights. Some replicas may never call, so the callers must decide when to go on
-// without them. The *attendees* are the run's live replicas. The functions are pure, so all daemons
-// with the same information reach the same decision.
+// without them. The *attendees* are the live replicas of the *run*, the group that trains one
+// model. The functions are pure, so all daemons with the same information reach the same decision.
 //
 // DecideConsensus applies these rules in order:
 //
@@ -84,18 +84,21 @@ bool AwaitsLaterStop(const Attendee& each, uint64_t step) {
   return each.calls && IsNewcomer(each) && CallOf(each).is_at_stop && CallOf(each).step > step;
 }
 
-// Whether the result of the caller's last consensus is still valid, because no weights have changed
-// since. The caller *was early* if its own step is beyond the step of that result. It then waits
-// longer, because the others may train on, and call again when they reach its step.
+// Whether the caller can keep the result of its last consensus, instead of averaging again. That
+// requires that its own weights have not changed since.
 bool StillHolds(Attendees attendees, const Attendee& own, absl::Duration waited) {
   if (!CallOf(own).is_repeat) return false;
+  // The caller *was early* if its own step is beyond the step of that result. The others may then
+  // train on, and call again when they reach its step, so it waits for them.
   const bool was_early = CallOf(own).step > AttendanceOf(own).agreed_step;
+  // Otherwise others that train on have left the caller's step behind, and will not call for it.
   if (HasRunGoneOn(attendees, *own.info)) return !was_early;
   const auto has_changed = [](const Attendee& each) {
     return each.calls && !CallOf(each).is_repeat && !AttendanceOf(each).is_ahead;
   };
   if (std::ranges::any_of(attendees, has_changed)) return false;
-  // All repeat their call. Several then go on to an average in which no weights move.
+  // If all repeat their call, a lone replica is done. Several go on to an average in which no
+  // weights move.
   if (std::ranges::all_of(attendees, &Attendee::calls)) return attendees.size() == 1;
   // Others may still call with changed weights, so the caller waits a little.
   return waited >= (was_early ? kPassedWait : kRepeatWait);
@@ -116,16 +119,17 @@ bool HasMissed(Attendees attendees, const Attendee& own) {
   });
 }
 
-// Whether the half of the run that calls at `step` need not wait for `other` any longer. That is so
-// if `other` calls. After kPassedWait it is also so if `other` has just joined, or has passed the
-// step and will not reach the end of its loop before the timeout.
+// Whether the callers at `step`, who are at least half of the run, need not wait for `other` any
+// longer. times.waited_as_half is the time since they became that many.
 bool IsExcused(const Attendee& other, uint64_t step, const ConsensusTimes& times) {
   if (other.calls) return true;
   if (times.waited_as_half < kPassedWait) return false;
   if (IsNewcomer(other)) return true;
-  return StepOf(*other.info) > step &&
-         // waited_as_half is the time since half of the run has been calling.
-         times.waited_as_half + AttendanceOf(other).time_to_stop > times.timeout;
+  // A replica that has passed the step may still call at the end of its loop.
+  const bool has_passed = StepOf(*other.info) > step;
+  const bool ends_too_late =
+      times.waited_as_half + AttendanceOf(other).time_to_stop > times.timeout;
+  return has_passed && ends_too_late;
 }
 
 // Plans the average among the attendees that pass `is_member`. Members whose weights are too old
@@ -135,8 +139,8 @@ ConsensusDecision PlanMean(Attendees attendees, const Test& is_member, Consensus
   const std::vector<Attendee> members = SelectAttendees(attendees, is_member);
   decision.next = ConsensusDecision::Next::kAverage;
   decision.step = CommonStep(members);
-  decision.are_equal = true;  // stays true if all still hold the result of one consensus
-  uint64_t outdated_at = 0;
+  decision.are_equal = true;     // stays true if all still hold the result of one consensus
+  uint64_t all_outdated_at = 0;  // the step from which the weights of all members are too old
   for (uint32_t k = 0; k < attendees.size(); ++k) {
     if (!is_member(attendees[k])) continue;
     const Attendance& member = AttendanceOf(attendees[k]);
@@ -145,18 +149,17 @@ ConsensusDecision PlanMean(Attendees attendees, const Test& is_member, Consensus
     decision.members.push_back(k);
     decision.are_equal &=
         member.call.is_repeat && member.agreed_round == AttendanceOf(members[0]).agreed_round;
-    outdated_at = std::max(outdated_at, member.call.outdated_at);
+    all_outdated_at = std::max(all_outdated_at, member.call.outdated_at);
   }
   decision.census = CountCallers(attendees, members);
   // If at least as many replicas have trained far beyond the members as contribute to the mean, the
   // mean is stale. Zero holders say that it must not count as the run's model.
   const uint32_t gone_on = CountAttendees(attendees, [&](const Attendee& each) {
     return !is_member(each) && !IsNewcomer(each) && !AttendanceOf(each).is_ahead &&
-           StepOf(*each.info) >= outdated_at;
+           StepOf(*each.info) >= all_outdated_at;
   });
-  if (gone_on != 0 && gone_on >= members.size() - decision.receivers.size()) {
-    decision.census.holders = 0;
-  }
+  const size_t contributors = members.size() - decision.receivers.size();
+  if (gone_on != 0 && gone_on >= contributors) decision.census.holders = 0;
   return decision;
 }
 
@@ -172,12 +175,14 @@ uint64_t StepOf(const ReplicaInfo& info) {
 // Whether a replica has trained since the last consensus of `own`.
 bool HasRunGoneOn(Attendees attendees, const ReplicaInfo& own) {
   return std::ranges::any_of(attendees, [&own](const Attendee& each) {
-    // Such a replica has only finished its loop at a higher step. It has not trained on since.
-    const bool is_early = CallOf(each).is_at_stop && StepOf(*each.info) == CallOf(each).step &&
-                          (!each.calls || CallOf(each).is_repeat) &&
-                          AttendanceOf(each).agreed_round <= own.attendance.agreed_round;
+    // A replica whose loop had ended beyond the step of that consensus keeps its higher step. That
+    // is no new training, unless it calls with changed weights or has had a later consensus.
+    const bool rests_at_stop = CallOf(each).is_at_stop && StepOf(*each.info) == CallOf(each).step;
+    const bool calls_with_new_weights = each.calls && !CallOf(each).is_repeat;
+    const bool has_agreed_later = AttendanceOf(each).agreed_round > own.attendance.agreed_round;
+    if (rests_at_stop && !calls_with_new_weights && !has_agreed_later) return false;
     const uint64_t step = each.calls ? CallOf(each).step : each.info->record.step;
-    return !is_early && !AttendanceOf(each).is_ahead && step > own.attendance.agreed_step;
+    return !AttendanceOf(each).is_ahead && step > own.attendance.agreed_step;
   });
 }
 
@@ -198,7 +203,7 @@ std::optional<uint64_t> StepOfWaitingRun(Attendees attendees) {
   return step;
 }
 
-// Returns what the caller attendees[own] does now. An unchanged `decision` means that it waits on.
+// Returns what the caller attendees[own] does now. A decision's `next` is kWait by default.
 ConsensusDecision DecideConsensus(Attendees attendees, uint32_t own, const ConsensusTimes& times) {
   const Attendee& self = attendees[own];
   if (StillHolds(attendees, self, times.waited)) {
@@ -218,10 +223,11 @@ ConsensusDecision DecideConsensus(Attendees attendees, uint32_t own, const Conse
   decision.has_half =
       !is_for_later && JudgeModel(CountCallers(attendees, callers)) != ModelOf::kMinority;
 
-  // When one caller stops waiting, so do all callers at the same step. If half of the run calls,
-  // all callers stop together.
+  // Find the *members*, the callers whose wait is over. When one caller closes, so do all callers
+  // at the same step. If half of the run calls, all callers close together.
+  const bool all_call = callers.size() == attendees.size();
   std::vector<uint64_t> closed_steps;
-  bool all_close = callers.size() == attendees.size();
+  bool all_close = all_call;
   for (const Attendee& each : SelectAttendees(callers, HasClosed)) {
     closed_steps.push_back(CallOf(each).step);
     // A caller with outdated weights lags behind the run, so it cannot end the wait for all.
@@ -235,16 +241,16 @@ ConsensusDecision DecideConsensus(Attendees attendees, uint32_t own, const Conse
   // The average begins when all members are in the same attempt, and none waits for more callers.
   const auto has_settled = [&](const Attendee& each) {
     if (!is_member(each)) return true;
-    const bool has_stopped_waiting = HasClosed(each) || callers.size() == attendees.size();
+    const bool has_stopped_waiting = HasClosed(each) || all_call;
     return CallOf(each).attempt == CallOf(self).attempt && has_stopped_waiting;
   };
   const auto is_excused = [&](const Attendee& each) { return IsExcused(each, step, times); };
 
-  if (callers.size() == attendees.size() || HasClosed(self)) {
+  if (all_call || HasClosed(self)) {  // rule 3
     if (!std::ranges::all_of(attendees, has_settled)) return decision;
     return PlanMean(attendees, is_member, decision);
   }
-  if (is_member(self)) {
+  if (is_member(self)) {  // rule 4
     decision.reason = "another caller has ended the wait";
   } else if (times.waited >= times.timeout) {
     decision.reason = "the others have not come in time";

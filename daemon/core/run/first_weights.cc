@@ -89,7 +89,7 @@ FirstWeights ChooseFirstWeights(const Run& run, const Member& own) {
   const Member* winner = &own;
   const Member* first_of_all = &own;  // the winner if the lost founders counted, too
   bool all_equal = true;
-  bool others_train = false;
+  bool others_train = false;  // from other weights than this founder's
   // The software that has the exact mean (knows_tree) also has the rule about foreign checkpoints.
   const bool knows_foreign =
       std::all_of(run.members().begin(), run.members().end(),

@@ -82,8 +82,8 @@ double SlowerDirectionRate(double quantile, const ShareWindow& window, RateField
 }
 
 // The usual rate: the one that more than half of all machines reach, even if this one does not.
-// Only the other machines' measurements from the round `since` on count. Returns 0 if fewer than
-// two machines have reported one.
+// Only the other machines' measurements from the round `since` on count, by default all. Returns 0
+// if fewer than two machines have reported one.
 double UsualRate(const ShareWindow& window, uint64_t LinkShare::*field, Round since = kNoRound) {
   absl::InlinedVector<uint64_t, kInlinedRates> rates;
   for (const LinkShare& other : window.others) {
@@ -174,8 +174,9 @@ void ShareRule::Lower(const ShareWindow& window, double usual_rate) {
     ++halvings;
   }
   if (halvings > share_.halvings) {
-    const bool undoes_rise = share_.halvings < share_.halvings_before &&
-                             Value(window.first) < Value(share_.from) + kLastingRounds;
+    // The last change took effect in the round share_.from.
+    const bool was_rise = share_.halvings < share_.halvings_before;
+    const bool undoes_rise = was_rise && Value(window.first) < Value(share_.from) + kLastingRounds;
     probes_needed_ =
         undoes_rise ? std::min(kProbesFactor * probes_needed_, kProbesMax) : kProbesMin;
     Change(halvings, window);

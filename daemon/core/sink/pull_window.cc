@@ -49,7 +49,8 @@ PullWindow::PullWindow(const Run* run, StepContext* context,
       is_moving_(segment_bytes->size() * run->config().peers * kBuffersPerPeer),
       queued_(segment_bytes->size() * run->config().peers) {}
 
-// `view` lists the round's replicas with their sites, and `own` is this replica's number.
+// `view` lists the round's replicas with their sites, and `own` is this replica's number. Pulls
+// that cannot end by `hard_deadline` are held back.
 void PullWindow::Begin(absl::Time hard_deadline, const RoundView* view, uint32_t own) {
   view_ = view;
   own_ = own;
@@ -117,10 +118,10 @@ bool PullWindow::HasRoom(uint32_t row, uint32_t source) {
   if (std::max(source_bytes, total_bytes) <= kWindowBytesMin) return true;
   // Pulls share the link. Too many at once would all miss the deadline, and delay the next round.
   const double seconds_left = absl::ToDoubleSeconds(hard_deadline_ - context_->now());
-  // A rate of 0 has not been measured yet.
-  if (in_flight_ > 0 && rate() > 0 && static_cast<double>(total_bytes) > rate() * seconds_left) {
-    return false;
-  }
+  const bool is_rate_known = rate() > 0;
+  const bool would_be_late =
+      is_rate_known && static_cast<double>(total_bytes) > rate() * seconds_left;
+  if (would_be_late && in_flight_ > 0) return false;  // one pull may always try
   if (from.pulls == 0) return true;
   if (in_flight_ >= kPullsMin && total_bytes > meter_.WindowBytes(LongestRoundTrip())) return false;
   const NodeId node = run_->MemberAt(source).node;
@@ -137,7 +138,8 @@ absl::Duration PullWindow::LongestRoundTrip() {
   return longest_round_trip_.emplace(longest);
 }
 
-// Takes the pull out of the counts for its old use, and adds it to those for its new one.
+// Takes the pull out of the counts for its old use, and adds it to those for its new one. A Group
+// is all near sources, or all far ones. A *busy time* is the time with a pull in flight.
 void PullWindow::Change(uint32_t row, uint32_t source, Use before, Use after) {
   Source& from = sources_[source];
   Group& group = GroupOf(from);

@@ -16,6 +16,7 @@
 // its wait, and Overhear runs before it is handed over. Mixed comes after the trainer has verified
 // and averaged the segments, with an outcome for each row.
 //
+// The *sink* is the replica's receiving side, and the *run* is the group that trains one model.
 // own() is this replica's number in the run, and a *view* lists a round's replicas. A pull's
 // waited_until is when its source's weights became ready. `failure` is why it has failed in the
 // end, and first_failure why its first source has. kDead means a dead or silent source, and
@@ -76,9 +77,7 @@ void TrainingRound::Landed(const SegmentPull& pull, Round round, uint64_t bytes)
                 &run().own_link().received);
 }
 
-// When the open pulls count as late, for a trainer that has waited `since` then. It waits a whole
-// deadline for a source that has not published this step, unless that one is left out. An answer
-// that is merely on its way gets a short time, and none if its link was congested before.
+// Returns the time at which the open pulls count as late. The trainer has waited since `since`.
 std::optional<absl::Time> EmptyRound::EndOfWait(Pulls pulls, absl::Time since,
                                                 const DerivedTimes& times) const {
   // Overload in a large mesh makes every wait longer.
@@ -90,8 +89,10 @@ std::optional<absl::Time> EmptyRound::EndOfWait(Pulls pulls, absl::Time since,
     if (!IsOpen(pull.state)) continue;
     const Member& source = run().MemberAt(pull.source);
     const bool keeps_up = source.info.global_part.is_left_out == 0;
+    // A source that has not published this step gets a whole deadline, unless it is left out. An
+    // answer that is merely on its way gets a short time, and none if its link was congested.
     absl::Time due = std::max(pull.asked_at, pull.waited_until);
-    if (AwaitsSnapshot(pull.state) && keeps_up) {  // it has not published yet
+    if (AwaitsSnapshot(pull.state) && keeps_up) {
       due = since + times.round_deadline;
     } else if (!congested_.contains(pull.source)) {
       due += kEmptyPullTime + 4 * context().LeastRoundTrip(source.node);
@@ -105,7 +106,8 @@ std::optional<absl::Time> EmptyRound::EndOfWait(Pulls pulls, absl::Time since,
 absl::Duration EmptyRound::StuckTimeMin() const { return kEmptyPullStuckTime; }
 
 // Nobody waits for the answers of a slow replica, but its marks also arrive with its requests and
-// its daemon's status. This merges those of the replicas that train together with this one.
+// its daemon's status. This adds to `heard` the marks of the replicas that train together with this
+// one, unless they are from a later round than `round`.
 void EmptyRound::Overhear(const RoundView& view, Round round, StepRecord* heard) const {
   for (uint32_t rank = 0; rank < view.size(); ++rank) {
     const ReplicaInfo& other = run().MemberAt(view.NumberOf(rank)).info;
@@ -161,10 +163,11 @@ void AgreementRound::Mixed(const RoundView& view, Pulls pulls, Results results,
   for (uint32_t row = 0; row < pulls.size(); ++row) {
     const SegmentPull& pull = pulls[row];
     const Outcome outcome = pull.state == PullState::kLanded ? results[row].outcome : pull.failure;
-    const bool is_detour = pull.first_failure == Outcome::kDead && !redirects_count;
-    if (outcome == Outcome::kArrived && !is_detour) {
+    // Such a row stays unmeasured, and keeps its source until that answers again.
+    const bool must_await_source = pull.first_failure == Outcome::kDead && !redirects_count;
+    if (outcome == Outcome::kArrived && !must_await_source) {
       sweep_.Measured(row, results[row].difference_squared);
-    } else if (outcome == Outcome::kRefused || (outcome == Outcome::kDead && !is_detour)) {
+    } else if (outcome == Outcome::kRefused || (outcome == Outcome::kDead && !must_await_source)) {
       sweep_.ReplaceSource(row);
     }
   }
