@@ -5,6 +5,11 @@
 // A route is a direct dial, an HTTP *proxy*, a *tunnel* back over a connection that the other
 // daemon has opened (kGuest), or a *relay* through a third daemon. A *callee* is the daemon being
 // called.
+//
+// Each sync and its answer carry *hints*: whether the sender wants the receiver as its *guest*, and
+// whether it can relay. A guest *waits* at its *host*: it keeps a call open there, over which it
+// can be asked for a tunnel. A failed call starts a *search*, which sends test calls (*trials*)
+// over the other routes.
 #include "daemon/core/paths/routes.h"
 
 #include <gtest/gtest.h>
@@ -70,9 +75,14 @@ class RouteWorld {
     if (route.dials()) return dials_[a][b];
     if (route.kind == Route::kGuest) return Hosts(a, b);
     const size_t relay = IndexOf(route.via);
-    const Route first = routes_[a].RouteOf(route.via);
-    if (first.kind == Route::kRelay || !Carries(a, relay, first)) return false;
-    return Hosts(relay, b) || (dials_[relay][b] && Hosts(relay, a));
+    // The way to the relay must work, and must not be relayed itself.
+    const Route to_relay = routes_[a].RouteOf(route.via);
+    if (to_relay.kind == Route::kRelay || !Carries(a, relay, to_relay)) return false;
+    // A relay serves only its guests. If two daemons that normally dial each other cannot, the
+    // network has split, and a relay must not hide that.
+    const bool leads_to_guest = Hosts(relay, b);
+    const bool dials_for_guest = Hosts(relay, a) && dials_[relay][b];
+    return leads_to_guest || dials_for_guest;
   }
 
   int trials = 0;      // probes of routes
@@ -112,6 +122,7 @@ class RouteWorld {
     });
   }
 
+  // The guest's call stays open for 5 s if the host takes it, and otherwise ends at once.
   void Wait(size_t guest, size_t host) {
     ++waits_open;
     After(kHop, [=, this] {
@@ -126,7 +137,7 @@ class RouteWorld {
     });
   }
 
-  void Hint(size_t from, size_t to) {
+  void DeliverHints(size_t from, size_t to) {
     RunAndDispatch(to, [&](Routes& routes, RouteActions* out) {
       routes.Hinted(now_, CalleeOf(from), routes_[from].HintsFor(CalleeOf(to)), out);
     });
@@ -137,12 +148,12 @@ class RouteWorld {
     const Route route = routes_[a].Use(now_, CalleeOf(b));
     const bool arrives = Carries(a, b, route);
     After(TimeOf(arrives), [=, this] {
-      if (arrives) Hint(a, b);
+      if (arrives) DeliverHints(a, b);
       RunAndDispatch(a, [&](Routes& routes, RouteActions* out) {
         if (arrives) return routes.Answered(CalleeOf(b), route, out);
         held += routes.Failed(now_, CalleeOf(b), route, out) ? 1 : 0;
       });
-      if (arrives) Hint(b, a);
+      if (arrives) DeliverHints(b, a);
       After(absl::Seconds(1), [=, this] { Sync(a, b); });
     });
   }
@@ -253,9 +264,8 @@ TEST(Routes, ASeedIsTriedByProxyAndNoCallWaitsForThat) {
   EXPECT_TRUE(routes.At("a:1").empty());
 }
 
-// Daemon 0 cannot dial daemon 1. So daemon 1 *waits* at daemon 0 as its guest: it keeps a call
-// open, over which it can be asked for a tunnel. The direct route is tried again after pauses that
-// double from 1 s to 60 s.
+// Daemon 0 cannot dial daemon 1, so daemon 1 waits there as its guest. The direct route is tried
+// again after pauses that double from 1 s to 60 s.
 TEST(RoutesSim, APortThatOpensIsFoundAndTheWaitingEnds) {
   RouteWorld world({{true, false}, {true, true}}, 1);
   world.Run(absl::Minutes(5));
@@ -318,7 +328,7 @@ TEST(Routes, LateTunnelsCauseNoFurtherOnes) {
       routes.Hinted(now, {{2, k}, "open:1"}, {.relays = true}, &actions);
       routes.Answered({{2, k}, "open:1"}, {}, &actions);
     }
-    // Eight daemons refuse ten calls each.
+    // Lets eight daemons refuse ten calls each, and returns the trials of tunnels that this starts.
     const auto new_tunnels = [&] {
       for (uint64_t k = 0; k < 80; ++k, now += absl::Milliseconds(100)) {
         const Callee callee{{3, k % 8}, "private:1"};
@@ -336,6 +346,7 @@ TEST(Routes, LateTunnelsCauseNoFurtherOnes) {
     };
     const std::vector<TryRoute> open = new_tunnels();
     ASSERT_EQ(open.size(), expected);
+    // While calls are slow, a trial is *patient*: it gets the longest timeout of any call.
     EXPECT_EQ(open[0].is_patient, are_slow);
     routes.TrialEnded(now, open[0].callee, open[0].route, /*answered=*/false, &actions);
     EXPECT_EQ(new_tunnels().size(), 1);

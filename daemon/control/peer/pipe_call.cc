@@ -158,7 +158,8 @@ void PipeCall::ReadDone(bool ok) {
   if (ok && validity.ok() && is_first) validity = OnHello(message->hello);
   {
     const MutexLock lock(&mutex_);
-    is_reading_ = !validity.ok();  // nothing more is read after a fault
+    // After an invalid message is_reading_ stays set, which keeps Next from starting another read.
+    is_reading_ = !validity.ok();
     reads_ended_ = !ok;
     // The callee ends the call in order after a bad hello, so that the caller learns the reason.
     if (!validity.ok() && is_first && !is_caller_) {
@@ -241,11 +242,12 @@ PipeCall::Operation PipeCall::Next() {
     is_reading_ = true;
     return Operation::kRead;
   }
-  if (is_writing_) return Operation::kNone;
+  if (is_writing_) return Operation::kNone;  // all operations below wait for the open write
   if (!is_over && !writes_ended_ && FillMessage()) {
     is_writing_ = true;
     return Operation::kWrite;
   }
+  // After Close the callee ends the call. The caller only ends its writes, and waits for that.
   const bool is_closed = closing_.has_value() && out_.empty();
   if (is_over || (is_closed && !is_caller_)) {
     is_released_ = true;

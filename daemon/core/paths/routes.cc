@@ -99,7 +99,8 @@ bool Routes::Failed(absl::Time now, const Callee& callee, const Route& route,
   if (entry == nullptr || entry->route != route) return false;  // the route has changed since
   entry->works = false;
   entry->search_backoff = {};
-  if (!std::exchange(entry->has_failed, true)) Search(now, callee, entry, actions);
+  const bool is_first_failure = !std::exchange(entry->has_failed, true);
+  if (is_first_failure) Search(now, callee, entry, actions);
   // A call to a seed is never held, so that a silent proxy does not delay the next one.
   if (callee.node.IsZero()) return false;
   // A daemon that was never reached may be about to connect as a guest.
@@ -121,6 +122,7 @@ void Routes::TrialEnded(absl::Time now, const Callee& callee, const Route& route
   if (entry->open_trials.empty()) {
     FinishSearch(now, callee, entry, actions);
   } else if (!entry->works && now < entry->first_contact_deadline) {
+    // The open trials may hang until their timeout, and a guest or a relay may turn up meanwhile.
     ScheduleSearch(now + kSearchDelay, callee, entry);
   }
 }
@@ -129,9 +131,9 @@ void Routes::TrialEnded(absl::Time now, const Callee& callee, const Route& route
 void Routes::AdoptRoute(const Callee& callee, Entry* entry, const Route& route,
                         RouteActions* actions) {
   const bool held_calls = std::exchange(entry->holds_calls, false);
-  if (std::exchange(entry->route, route) != route || held_calls) {
-    actions->push_back(RouteChanged{callee, route});
-  }
+  const bool is_new_route = std::exchange(entry->route, route) != route;
+  // RouteChanged makes the caller repeat the held calls, so they need it even for the same route.
+  if (is_new_route || held_calls) actions->push_back(RouteChanged{callee, route});
   entry->works = true;
   entry->has_failed = false;
   // A callee that was once reached without the proxy is never tried through it.
@@ -209,15 +211,16 @@ std::vector<Route> Routes::Candidates(absl::Time now, const Callee& callee, cons
 // Whether one more tunnel may be tried. Each costs up to three daemons a handshake, so under
 // overload more of them would only delay each other.
 bool Routes::HasRoomForTunnel(const Callee& callee) const {
-  if (!calls_are_slow_) return open_tunnel_trials_.count(callee) <= kRelaysPerSearch;
+  // Normally there is room for the trials of one search: its relays, and kGuest.
+  if (!calls_are_slow_) return open_tunnel_trials_.count(callee) < kRelaysPerSearch + 1;
   return !open_tunnel_trials_.contains(callee) && open_tunnel_trials_.size() < kSlowTunnelTrialsMax;
 }
 
 void Routes::Search(absl::Time now, const Callee& callee, Entry* entry, RouteActions* actions) {
   for (const Route& route : Candidates(now, callee, *entry)) {
     const bool is_tunnel = !route.dials();
-    if ((is_tunnel && !HasRoomForTunnel(callee)) || !entry->open_trials.insert(route).second)
-      continue;
+    if (entry->open_trials.contains(route) || (is_tunnel && !HasRoomForTunnel(callee))) continue;
+    entry->open_trials.insert(route);
     if (is_tunnel) open_tunnel_trials_.insert(callee);
     // Under overload a trial through a tunnel gets the full timeout of a call.
     actions->push_back(
@@ -225,7 +228,8 @@ void Routes::Search(absl::Time now, const Callee& callee, Entry* entry, RouteAct
   }
 }
 
-// All trials have ended. Schedules the next search, or lets the held calls fail.
+// All trials have ended. If a detour works, a later search looks for a better route. A new callee
+// that was not reached is tried again soon. Otherwise the held calls fail.
 void Routes::FinishSearch(absl::Time now, const Callee& callee, Entry* entry,
                           RouteActions* actions) {
   if (entry->works) {
@@ -266,7 +270,8 @@ void Routes::Hinted(absl::Time now, const Callee& from, RouteHints hints, RouteA
 // Becomes the guest of `host`, if that has asked for it and can be dialed.
 void Routes::WaitIfAsked(const Callee& host, Entry* entry, RouteActions* actions) {
   const bool can_dial = entry->works && entry->route.dials();
-  if (!entry->asks_to_wait || !can_dial || !waiting_at_.insert(host).second) return;
+  if (!entry->asks_to_wait || !can_dial || waiting_at_.contains(host)) return;
+  waiting_at_.insert(host);
   actions->push_back(WaitAt{host});
 }
 
@@ -285,7 +290,7 @@ bool Routes::GuestWaits(absl::Time now, const Callee& guest) {
   Entry* entry = FindOrAdd(now, guest);
   if (entry == nullptr || (entry->works && entry->route.dials())) return false;
   const bool is_new = now >= entry->guest_until;
-  entry->guest_until = absl::InfiniteFuture();
+  entry->guest_until = absl::InfiniteFuture();  // until GuestStopped
   if (is_new || !entry->works) {
     // If calls to it have failed, the new route is tried at once. Otherwise the direct one gets its
     // head start.

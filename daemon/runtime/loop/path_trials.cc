@@ -43,6 +43,8 @@ constexpr absl::Duration kTrialTimeout = absl::Seconds(3);
 constexpr int kTrialRoundTrips = 10;
 // The most open trials of one peer over one path, so that it cannot use up the transport's sends.
 constexpr int kTrialSendsMax = 16;
+// In Link::pulls, for a path whose trial has no open pull.
+constexpr RequestId kNoPull{};
 
 bool IsTrialId(uint64_t id) { return id >= kFirstTrialId && id < 2 * kFirstTrialId; }
 
@@ -104,6 +106,7 @@ std::optional<DataPath> PathTrials::Ask(NodeId peer, bool expects_answer) {
   Link* link = Find(peer);
   if (link == nullptr) return std::nullopt;
   const absl::Time now = Executor::Now();
+  // If this daemon can no longer use the present path, the choice falls back to another one.
   if (!options_.why_blocked(link->choice.best()).empty())
     link->choice.Broke(now, link->choice.best());
   if (expects_answer) link->choice.Asked(now);
@@ -132,6 +135,7 @@ std::optional<PathTrials::Chosen> PathTrials::ChosenFor(NodeId peer) const {
 
 // --- trials ---
 
+// Begins the link's trials that are due, fails those that have timed out, and ends Settle's wait.
 void PathTrials::Advance(NodeId peer) {
   Link* link = Find(peer);
   if (link == nullptr) return;
@@ -188,13 +192,15 @@ void PathTrials::Pull(Link* link, DataPath path, absl::Duration timeout) {
       request, PartOf(memory(), static_cast<uint64_t>(path) * kTrialBytes, kTrialBytes));
 }
 
-// Ends a trial, and logs a changed result. `problem` is empty if it has passed. A path that fails
-// is cut if a transfer may hang on it.
+// Ends a trial, and logs a changed result. `problem` is empty if it has passed.
 void PathTrials::End(Link* link, DataPath path, std::string problem) {
   const NodeInfo& peer = link->theirs.self;
-  const bool has_pull = std::exchange(link->pulls[path], RequestId{}) != RequestId{};
+  const bool has_open_pull = link->pulls[path] != kNoPull;
+  link->pulls[path] = kNoPull;
   const bool failed = !problem.empty();
-  if (failed && (has_pull || link->choice.best() == path)) options_.cut(peer.node_id, path);
+  // A failed path is cut if a transfer may hang on it: the trial's own pull, or one of weights.
+  const bool is_in_use = link->choice.best() == path;
+  if (failed && (has_open_pull || is_in_use)) options_.cut(peer.node_id, path);
   link->choice.TrialEnded(Executor::Now(), path,
                           failed ? PathChoice::Outcome::kFailed : PathChoice::Outcome::kCarried);
   if (link->problems[path] == problem) return;
@@ -214,7 +220,7 @@ void PathTrials::OnPullEnded(const PullEnded& event) {
   if (link == nullptr) return;
   const Trial& trial = ended.mapped();
   if (link->pulls[trial.path] != event.request_id) return;
-  link->pulls[trial.path] = RequestId{};
+  link->pulls[trial.path] = kNoPull;
   if (event.end == PullEnd::kLanded) {
     End(link, trial.path, /*problem=*/"");
   } else if (trial.is_refused) {
@@ -235,7 +241,8 @@ void PathTrials::OnPullEnded(const PullEnded& event) {
   Advance(trial.peer);
 }
 
-// Answers a peer's trial with zeros, or refuses it if this daemon cannot use the path now.
+// Answers a peer's trial with zeros, or refuses it (kDead) if this daemon cannot use the path now.
+// If too many earlier answers have not ended, the path is cut instead, which ends them.
 void PathTrials::Serve(DataPath path, const PullRequest& request) {
   Link* link = Find(request.peer);
   if (link == nullptr) return;
@@ -255,7 +262,8 @@ void PathTrials::Serve(DataPath path, const PullRequest& request) {
 
 // --- events ---
 
-// Returns true if the core must not see the event.
+// Handles the events of trials, and tells each link's PathChoice of the answers and breaks in real
+// traffic. Returns true if the core must not see the event.
 bool PathTrials::Take(DataPath path, const Event& event) {
   if (const auto* asked = std::get_if<PullRequested>(&event)) {
     const PullRequest& request = asked->request;

@@ -76,9 +76,10 @@ void Router::Begin(OpenCall call) {
   const uint64_t id = ++last_call_;
   calls_.emplace(id, std::move(call));
   MakeAttempt(id);
-  Perform({}, {});  // only sets the timer
+  SetTimer();
 }
 
+// Sends the call over its callee's present route. A held call is no longer held then.
 void Router::MakeAttempt(uint64_t id) {
   OpenCall& call = calls_.at(id);
   const absl::Time now = Executor::Now();
@@ -172,7 +173,7 @@ void Router::DropTunnels(NodeId node) {
   for (const Callee& callee : routes_.DropTunnels(node)) CloseDetour(callee);
 }
 
-// Carries out `actions`, which concern `callee`, and sets the timer.
+// Carries out `actions`, ends the wait of `callee` here if that is needless, and sets the timer.
 void Router::Perform(const RouteActions& actions, const Callee& callee) {
   for (const RouteAction& action : actions) {
     std::visit([this](const auto& one) { Run(one); }, action);
@@ -180,6 +181,10 @@ void Router::Perform(const RouteActions& actions, const Callee& callee) {
   // A daemon that can be dialed need not wait here as a guest.
   const Route* route = routes_.Working(callee);
   if (route != nullptr && route->dials()) guests_.Dismiss(callee);
+  SetTimer();
+}
+
+void Router::SetTimer() {
   absl::Time next =
       std::min({routes_.next_deadline(), guests_.next_deadline(), next_channel_sweep_});
   for (const auto& [id, deadline] : held_) next = std::min(next, deadline);
@@ -240,7 +245,7 @@ void Router::Run(const RouteChanged& action) {
     const bool is_stranded = call.held != nullptr || call.route != route;
     if (is_stranded && call.attempts < kAttemptsPerCallMax) MakeAttempt(id);
   }
-  if (callee.node.IsZero()) return;
+  if (callee.node.IsZero()) return;  // a seed
   const auto known = detours_.find(callee);
   // The route may be the same as before, if only held calls had to be released.
   if (route == (known == detours_.end() ? Route{} : known->second)) return;
@@ -272,7 +277,7 @@ void Router::Run(const CalleeForgotten& action) {
   Run(SearchEnded{callee});
   proxy_problems_.erase(callee);
   guests_.Dismiss(callee);
-  if (entrances_.contains(callee)) {
+  if (entrances_.contains(callee)) {  // no trial keeps an entrance open any longer
     for (auto& [route, entrances] : entrances_[callee]) entrances.is_in_trial = false;
   }
   CloseDetour(callee);

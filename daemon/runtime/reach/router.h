@@ -129,8 +129,9 @@ class Router {
                     const Deliver& deliver);
   std::vector<uint64_t> CallsTo(const Callee& callee) const;
   void FailIfHeld(uint64_t id);  // ends a held call with its failure
-  // Executes `actions`, which concern `callee`, and sets the timer.
+  // Executes `actions`, ends the wait of `callee` here if that is needless, and sets the timer.
   void Perform(const RouteActions& actions, const Callee& callee);
+  void SetTimer();  // to the earliest deadline of the routes, guests, channels and held calls
   void Run(const TryRoute& action);      // makes a trial
   void Run(const RouteChanged& action);  // repeats the calls over the new route
   void Run(const SearchEnded& action);   // no route was found, so the held calls fail

@@ -17,8 +17,7 @@
 // CloseUnusedEntrances afterwards. entrances_ has them by callee and route. guests_ keeps the
 // guests' open calls and the parked tunnels. A pipe's request names the caller, the daemon that it
 // dials, the tunnel's target, whether it is bulk, and a ticket. A pipe that is simply let go
-// breaks, which its other end sees. Perform carries out what routes_ asks for, and sets the timer,
-// so Perform({}, {}) only does the latter.
+// breaks, which its other end sees. Perform carries out what routes_ asks for.
 #include "absl/strings/str_cat.h"
 #include "absl/strings/strip.h"
 #include "daemon/control/base/address.h"
@@ -106,7 +105,7 @@ void Router::Enter(const Callee& callee, const Route& route, bool bulk, FileDesc
   const absl::Time now = Executor::Now();
   if (route.kind == Route::kGuest) {
     if (routes_.IsGuest(now, callee)) guests_.Park(now, callee, std::move(tunnel), bulk);
-    return Perform({}, {});
+    return SetTimer();
   }
   // The way to a relay must not be relayed itself, or two daemons could be each other's relay.
   const Route to_relay = RouteOf(route.via);
@@ -129,7 +128,7 @@ void Router::OnPipe(const PipeRequest& request, std::shared_ptr<Pipe> pipe,
   greet(options_.self);  // sends this side's hello, which accepts the pipe
   if (!request.is_tunnel()) {
     if (options_.stream != nullptr) options_.stream->Accept(caller.node, std::move(pipe));
-  } else if (request.ticket != 0) {
+  } else if (request.ticket != 0) {  // a guest dials back
     std::optional<Splicer::Tunnel> tunnel = guests_.TakeUp(caller, request.ticket);
     if (!tunnel.has_value()) return;
     tunnel->ends[1] = std::move(pipe);
@@ -151,10 +150,11 @@ void Router::Relay(const PipeRequest& request, std::shared_ptr<Pipe> pipe) {
   Splicer::Tunnel tunnel{.ends = {std::move(pipe)}, .owner = caller.node, .is_relayed = true};
   if (routes_.IsGuest(now, target)) {
     guests_.Park(now, target, std::move(tunnel), request.bulk);
-    return Perform({}, {});
+    return SetTimer();
   }
   const Route* route = routes_.Working(target);
-  if (route == nullptr || !route->dials() || !routes_.IsGuest(now, caller)) return;
+  const bool can_dial_target = route != nullptr && route->dials();
+  if (!can_dial_target || !routes_.IsGuest(now, caller)) return;
   tunnel.ends[1] = options_.peers->OpenPipe(
       AddressOf(target, *route),
       {.self = options_.self, .meant_for = target.node, .target = target, .bulk = request.bulk});

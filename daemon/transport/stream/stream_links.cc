@@ -36,6 +36,7 @@ StreamLinks::StreamLinks(const StreamOptions* options, TransportSink* sink, Obse
 
 // --- links ---
 
+// Creates the link, in place of an earlier one. No pipe is dialed until one is needed.
 void StreamLinks::Connect(const PeerLink& peer) {
   if (links_.contains(peer.node)) Disconnect(peer.node, /*force=*/true);
   Link& link = links_[peer.node];
@@ -54,6 +55,7 @@ void StreamLinks::Disconnect(NodeId node, bool force) {
   for (const PipeId id : EndsOf(node)) Drop(id);
 }
 
+// Once a draining link has no transfer left, erases it and retires its pipes.
 void StreamLinks::ForgetIfDrained(NodeId node) {
   const auto found = links_.find(node);
   if (found == links_.end() || !found->second.is_draining) return;
@@ -185,7 +187,8 @@ StreamLinks::End* StreamLinks::Dial(Link* link, const std::string& target) {
   end->dialed = target;
   end->last_use = ++uses_;
   ++dialed_;
-  if (link->own.empty()) link->has_carried = false;  // a fresh start must prove itself
+  // With no other own pipe, the link is not known to work until MarkCarried says so again.
+  if (link->own.empty()) link->has_carried = false;
   link->own.push_back(end->id);
   return end;
 }

@@ -150,16 +150,15 @@ void StreamLinks::Send(const PullAnswer& answer, const MemoryRegion& data, SendI
       OpenSend{send_id, end->id, {push, answer.record}, data, is_datagram};
   ++end->transfers;
   end->sending_bytes += data.bytes;
-  // If the data cannot leave now, an empty piece tells the reader that the transfer has begun, and
-  // it measures the link from then on. A link's first segment is announced, too, if it is large.
-  // If that began and arrived in one message, the link would look very fast.
-  const bool is_first = !link->has_sent && data.bytes >= kAnnouncedBytesMin;
+  // The reader measures the link from the first piece on. If the data cannot leave now, an empty
+  // piece *announces* it. A link's first segment is announced in a message of its own if it is
+  // large, because the link would look very fast if that segment began and ended in one message.
+  const bool is_large_first = !link->has_sent && data.bytes >= kAnnouncedBytesMin;
   link->has_sent = true;
-  if (is_first || !end->pushes.empty() ||
-      end->pipe->unsent_bytes() >= QueuedBytesMax(end->sending_bytes)) {
-    Write(end, &send.header, send.header.bytes());
-  }
-  if (is_first) end->pipe->Flush();
+  const bool must_wait =
+      !end->pushes.empty() || end->pipe->unsent_bytes() >= QueuedBytesMax(end->sending_bytes);
+  if (is_large_first || must_wait) Write(end, &send.header, send.header.bytes());
+  if (is_large_first) end->pipe->Flush();
   end->pushes.push_back(push_id);
   ContinuePushes(end);
 }
@@ -170,8 +169,8 @@ void StreamLinks::ContinuePushes(End* end) {
     const uint64_t push_id = end->pushes.front();
     OpenSend& send = sends_.at(push_id);
     // A datagram has a size that suits the link, so its pieces all leave in one message.
-    const bool ends_datagram = send.is_datagram && send.pushed_bytes > 0;
-    if (!ends_datagram && end->pipe->unsent_bytes() >= QueuedBytesMax(end->sending_bytes)) return;
+    const bool is_mid_datagram = send.is_datagram && send.pushed_bytes > 0;
+    if (!is_mid_datagram && end->pipe->unsent_bytes() >= QueuedBytesMax(end->sending_bytes)) return;
     const uint64_t bytes = std::min(kStreamPieceBytes, send.data.bytes - send.pushed_bytes);
     const std::optional<absl::string_view> piece =
         OnHost(PartOf(send.data, send.pushed_bytes, bytes));
@@ -242,7 +241,7 @@ void StreamLinks::Refuse(NodeId peer, FrameRefusal reason) {
 }
 
 // Checks a received frame, and passes it to the overload for its kind. The token must be that of
-// the pipe's peer, so with TLS a frame is bound to a certificate.
+// the pipe's peer, so with TLS a frame is bound to a certificate. Only a reply needs no token.
 void StreamLinks::OnFrame(End* end, const PipeFrame& frame) {
   const std::optional<ReceivedFrame> read = ReadPipeFrame(frame);
   if (!read.has_value()) return Refuse(end->peer, FrameRefusal::kMalformed);
@@ -251,6 +250,7 @@ void StreamLinks::OnFrame(End* end, const PipeFrame& frame) {
   if (has_token || std::holds_alternative<wire::PushEndFrame>(*read)) {
     return std::visit([&](const auto& kind) { OnFrame(end, kind, frame); }, *read);
   }
+  // The token is wrong. A push is refused only once, and gets a reply so that its source stops.
   const auto* push = std::get_if<wire::PushFrame>(&*read);
   if (push != nullptr && push->offset > 0) return;  // it was refused at its first piece
   Refuse(end->peer, FrameRefusal::kUnknownToken);
@@ -262,7 +262,8 @@ void StreamLinks::OnFrame(End* end, const PipeFrame& frame) {
 void StreamLinks::OnFrame(End* end, const wire::PullRequestFrame& frame, const PipeFrame& whole) {
   Link* link = UsableLink(end->peer);
   if (link == nullptr || end->is_retired) return;
-  // Remember the request's pipe for the answer, and the newest such pipe as a fallback.
+  // Remember the request's pipe for the answer, and the newest such pipe that still exists as a
+  // fallback. Newer pipes have higher ids.
   if (end->id > link->newest_request_pipe || FindEnd(link->newest_request_pipe) == nullptr)
     link->newest_request_pipe = end->id;
   PullRequest request = ToPullRequest(end->peer, frame);
@@ -317,8 +318,8 @@ void StreamLinks::OnFrame(End* end, const wire::PushFrame& frame, const PipeFram
   const auto found = pulls_.find(id);
   OpenPull* pull = found == pulls_.end() ? nullptr : &found->second;
   const bool begins = pull != nullptr && !pull->push_id.has_value();
-  const bool is_wanted = pull != nullptr && pull->request.peer == end->peer &&
-                         (begins || (pull->push_id == frame.push_id && pull->pipe == end->id));
+  const bool continues = pull != nullptr && pull->push_id == frame.push_id && pull->pipe == end->id;
+  const bool is_wanted = (begins || continues) && pull->request.peer == end->peer;
   if (!is_wanted) {
     if (frame.offset > 0) return;  // it was declined at its first piece
     observer_.AnswerUnasked();
@@ -330,8 +331,8 @@ void StreamLinks::OnFrame(End* end, const wire::PushFrame& frame, const PipeFram
     if (Link* link = UsableLink(end->peer); link != nullptr && pull->pipe != end->id) {
       link->count.GiveUp();
     }
-    // The size of a datagram is known only now, and a pull for one is not yet expected. For a
-    // segment BytesDue leaves the size as it is.
+    // A datagram's size is known only now, and BytesDue shrinks `landing` to it. The size of a pull
+    // that is already expected must not change, because expected_bytes_ includes it.
     if (!pull->is_expected)
       pull->landing.bytes = BytesDue(answer, pull->request, pull->landing.bytes);
     SetExpected(pull, true);
@@ -369,8 +370,8 @@ void StreamLinks::OnFrame(End* end, const wire::PushEndFrame& frame, const PipeF
 // --- the ends of transfers ---
 
 // A pull is *expected* while its data should be on its way, and not while its source still waits
-// for it. Those times measure the rate, from which follow the number of pipes and gRPC's poll
-// pause.
+// for it. This function records each change between the two, and feeds two measurements: expected_,
+// the rate of all links, which sets gRPC's poll pause, and the link's `count` of pipes.
 void StreamLinks::SetExpected(OpenPull* pull, bool is_expected) {
   if (std::exchange(pull->is_expected, is_expected) == is_expected) return;
   const uint64_t bytes = pull->landing.bytes;

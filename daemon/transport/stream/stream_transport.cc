@@ -138,8 +138,8 @@ class StreamTransportImpl final : public StreamTransport, private StreamLinks::O
   void FrameRefused() override { ++frames_refused_; }
   void AnswerUnasked() override { ++answers_unasked_; }
 
-  // Queues a task, and wakes the thread unless AwaitSink will. A refused task is destroyed without
-  // the lock, because it may own a pipe.
+  // Queues a task, and wakes the thread unless HoldTasksUntilSinkIsDone will. A refused task is
+  // destroyed without the lock, because it may own a pipe.
   void Post(Task task) {
     {
       const MutexLock lock(&mutex_);
@@ -151,8 +151,9 @@ class StreamTransportImpl final : public StreamTransport, private StreamLinks::O
   }
 
   // The sink answers events with commands. This keeps those from waking the thread until all are
-  // there, so that they cost one wake-up, and one message for each pipe.
-  void AwaitSink(bool holds_replies) {
+  // there, so that they cost one wake-up, and one message for each pipe. It does not block.
+  // `holds_replies`: replies wait in the pipes, and must leave then even if no command comes.
+  void HoldTasksUntilSinkIsDone(bool holds_replies) {
     {
       const MutexLock lock(&mutex_);
       holds_replies_ = holds_replies;
@@ -205,21 +206,20 @@ class StreamTransportImpl final : public StreamTransport, private StreamLinks::O
     std::vector<StreamLinks::Arrival> arrivals;
     Clock::time_point next_sweep = Clock::now() + kPipeSweepInterval;
     for (bool goes_on = true; goes_on;) {
+      // Without pipes there is nothing to sweep, so the thread sleeps without a timeout.
+      const auto woken = Await(links.has_pipes() ? std::optional(next_sweep) : std::nullopt);
       // Frames are fetched before the tasks are taken, and handled after those. So a command that
       // was given before a frame arrived, such as Connect, always runs first.
-      // Without pipes there is nothing to sweep, so the thread sleeps without a timeout.
-      for (const auto pipe : Await(links.has_pipes() ? std::optional(next_sweep) : std::nullopt)) {
-        arrivals.push_back(links.Fetch(pipe));
-      }
+      for (const auto pipe : woken) arrivals.push_back(links.Fetch(pipe));
       ++turns_;
       links.SetTime(absl::UnixEpoch() + absl::FromChrono(Clock::now().time_since_epoch()));
       sink_->OnBatchBegan();  // lets the sink wake its thread once for all events
       bool replies_are_due = false;
       goes_on = TakeTasks(&tasks, &replies_are_due);
       for (const Task& task : tasks) task(&links);
-      bool has_read = false;
+      bool has_frames = false;
       for (StreamLinks::Arrival& arrival : arrivals) {
-        has_read |= !arrival.frames.empty();
+        has_frames |= !arrival.frames.empty();
         links.Handle(std::move(arrival));
       }
       tasks.clear();
@@ -228,7 +228,7 @@ class StreamTransportImpl final : public StreamTransport, private StreamLinks::O
         links.Sweep();
         next_sweep = Clock::now() + kPipeSweepInterval;
       }
-      if (has_read && goes_on) AwaitSink(links.holds_replies());
+      if (has_frames && goes_on) HoldTasksUntilSinkIsDone(links.holds_replies());
       sink_->OnBatchEnded();
       SetPollPause(links.poll_pause());  // how long gRPC may pause between reads of its sockets
       if (replies_are_due) {
@@ -254,7 +254,7 @@ class StreamTransportImpl final : public StreamTransport, private StreamLinks::O
   std::set<StreamLinks::PipeId> woken_ ABSL_GUARDED_BY(mutex_);
   // The state of each link, for operators.
   std::map<NodeId, PathReport> paths_ ABSL_GUARDED_BY(mutex_);
-  // Set by AwaitSink, until the sink has handled the events. New tasks do not wake the thread
+  // Set while the sink handles the events of received frames. New tasks do not wake the thread
   // meanwhile.
   bool awaits_sink_ ABSL_GUARDED_BY(mutex_) = false;
   bool holds_replies_ ABSL_GUARDED_BY(mutex_) = false;  // when the wait for the sink began
