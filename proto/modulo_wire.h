@@ -16,10 +16,10 @@
 // For example, with b = 4 and unit = 1, the weight 35 has the code 3. A reader at 30 decodes 35,
 // but one at 25 decodes 19.
 //
-// A range's *check* shows whether it is. That is the sum, mod 2^32, of the high bits of each n(y)
-// times an odd key that depends on the parameter's place. One wrong integer always changes the sum.
-// Several leave it unchanged with a chance of about 2^-31. A range whose check is wrong is *out of
-// reach* (a *miss*), and is not averaged in.
+// A range's *check* shows whether the reader has decoded it correctly. It is the sum, mod 2^32, of
+// the high bits of each n(y) times an odd key that depends on the parameter's place. One wrong
+// integer always changes the sum. Several leave it unchanged with a chance of about 2^-31. A range
+// whose check is wrong is *out of reach* (a *miss*), and is not averaged in.
 //
 // A unit is 1, 1.25, 1.5 or 1.75 times a power of two, between 2^-58 and 2^124. It is at least
 // 2^-21 times the largest |y| of the range. So n(y) · unit never rounds, unless it is beyond fp32.

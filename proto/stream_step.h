@@ -177,7 +177,7 @@ WEIGHTMESH_ANYWHERE float LowerOf(float a, float b) { return a < b ? a : b; }
 WEIGHTMESH_ANYWHERE float HigherOf(float a, float b) { return a > b ? a : b; }
 
 // The round for one weight, which updates *s and *x. `pull` is the sum of the pulls of all peers. A
-// weight at the end of fp32's range stays finite. `averages` says that the rate is 1, and
+// weight at the end of fp32's range stays finite. `averages` says that outer.rate is 1, and
 // `replaces` repeats outer.replaces. The conditions use & instead of &&, to avoid branches.
 //
 // Training does not hit 0 exactly, so a weight that has become 0 was pruned. If that was before the
@@ -196,13 +196,13 @@ WEIGHTMESH_ANYWHERE void StepWeight(const StepFactors& factors, const OuterStep&
   const float ahead = w - RoundedProduct(outer.lead, behind);
   const float target = Between(-factors.limit, factors.limit, ahead);
   const float old = *x;
-  const float added = old - (y - target);
+  const float added = old - (y - target);  // x += target - y
   const bool is_far = Fp32FromBits(static_cast<uint32_t>(MagnitudeBits(old - y))) > outer.far;
   // The limits never move a weight that is already beyond them.
   const float low = LowerOf(old, HigherOf(outer.floor, LowerOf(outer.low, w)));
   const float high = HigherOf(old, LowerOf(outer.ceiling, HigherOf(outer.high, w)));
   const float stepped = Between(low, high, (replaces & !is_far) ? target : added);
-  *x = ((old == 0) & (y != 0)) ? old : stepped;
+  *x = ((old == 0) & (y != 0)) ? old : stepped;  // a weight pruned since the publish stays 0
 }
 
 // Adds the pull of a peer that has long been alone to s, too. In StepWeight it then cancels out of

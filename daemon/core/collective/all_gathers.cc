@@ -57,7 +57,8 @@ AllGathers::Gather& AllGathers::Open(const Key& key) {
   return entry->second;
 }
 
-// Drops the oldest gathers while there are too many, except those that somebody still needs.
+// Drops the oldest gathers while there are too many, except the newest kGathersKeptMin and those
+// that somebody still needs.
 void AllGathers::ForgetOld() {
   for (auto old = by_age_.begin(); old->first + kGathersKeptMin <= last_age_;) {
     if (gathers_.size() <= kGathersKeptMax && bytes_ <= kKeptBytesMax) return;
@@ -106,7 +107,8 @@ void AllGathers::Contribute(const Key& key, std::string_view value) {
   // The agent repeats a request after an interruption, so the gather may be decided or awaited
   // already.
   if (gather.result.has_value() || FindWait(own_, key) != nullptr) return;
-  // The others compare passed_barrier with the step at which they joined, to see if they must skip.
+  // passed_barrier says how far this member has trained. A machine that has joined the training
+  // later sees from it that it must skip this gather.
   own_.waits.push_back({key, own_.position.passed_barrier});
   sender_->Announce(/*is_urgent=*/true);
   if (gather.own != Part::kOwed) return;  // after a skip it only waits for the others' values

@@ -14,6 +14,10 @@
 //
 // In a position, `count` counts the script's collectives, and barrier n + 1 follows n steps.
 // `first_barrier` is where a machine begins: 0, or for a late one kNone until it is ready to train.
+//
+// request_ is the agent's last request, which is *open* until it is answered. membership_ has the
+// other members' statuses: ranked() lists the present ones that have a node rank. sender_.Announce
+// marks the own status as due, and sender_.Flush sends it.
 #include "daemon/core/collective/local_member.h"
 
 #include <algorithm>
@@ -54,6 +58,8 @@ LocalMember::LocalMember(AttachId attach, const Request& entry, NodeContext* con
   if (position().has_rank()) membership_.Expect(entry.present);  // it has reconnected
 }
 
+// Returns why the request is refused, or an empty string. An agent makes one request at a time, and
+// only its first, which the constructor takes, is kEnter.
 std::string LocalMember::ValidateRequest(const Request& request) const {
   const RequestType type = request.options.type;
   if (has_open_request_ || type == RequestType::kEnter || status_.waits.size() >= kWaitsMax) {
@@ -72,7 +78,9 @@ void LocalMember::Take(const Request& request) {
     SendAnswer({.type = AnswerType::kRefused, .text = std::move(fault)});
     return Leave();
   }
-  if (request.options.type != RequestType::kPeek || !IsPeeking()) waits_since_ = context_->now();
+  // A series of peeks counts as one wait.
+  const bool continues_wait = request.options.type == RequestType::kPeek && IsPeeking();
+  if (!continues_wait) waits_since_ = context_->now();
   request_ = request.options;
   has_open_request_ = true;
   requested_at_ = unawaited_at_ = context_->now();
@@ -80,11 +88,13 @@ void LocalMember::Take(const Request& request) {
   status_.position.step = request_.step;
   status_.step_us = request_.step_us;
   barrier_.set_step_us(request_.step_us);
-  // A script that makes a request no longer hangs.
+  // The others must hear at once of a new checkpoint, and that the script no longer hangs.
   bool has_news = status_.hangs || status_.saved_step != request_.saved_step;
   status_.hangs = false;
   status_.saved_step = request_.saved_step;
   if (request_.type == RequestType::kBegin) {
+    // A late machine can join the loop if the script has left it the information for that.
+    // Otherwise it makes all machines restart, if the job allows restarts, or is refused.
     assignment_.join_info = request.value;
     const Loop unjoinable = request_.restarts != 0 ? Loop::kRestartable : Loop::kPlain;
     status_.loop = request.value.empty() ? unjoinable : Loop::kJoinable;
@@ -112,8 +122,9 @@ void LocalMember::Take(const MemberMessage& message) {
   const MemberPosition& sender = message.status.position;
   // Ignore the messages of other jobs (`world`), and the own ones.
   if (sender.world != position().world || sender.id == position().id) return;
-  if (message.to != 0 && message.to != position().id) return;  // 0: to all members
-  const RemoteMember* const from = membership_.Receive(message);
+  if (message.to != 0 && message.to != position().id) return;     // 0: to all members
+  const RemoteMember* const from = membership_.Receive(message);  // null if the table is full
+  // Besides the status, a message may carry *notes*: the grant of a node rank, or gather data.
   for (const Note& note : message.notes) {
     if (from == nullptr || status_.has_left || !sender.has_rank()) break;
     if (const auto* grant = std::get_if<Grant>(&note)) assignment_.Take(*from, *grant);
@@ -132,7 +143,9 @@ void LocalMember::Tick() {
   membership_.Tick();
   const absl::Time now = context_->now();
   // The script hangs if others have waited for it beyond its timeout. They then go on without it.
-  if (has_open_request_ || request_.timeout_ms == 0 || !IsAwaited()) unawaited_at_ = now;
+  // That clock runs only between the script's requests, and a timeout of 0 means none.
+  const bool keeps_others_waiting = !has_open_request_ && request_.timeout_ms != 0 && IsAwaited();
+  if (!keeps_others_waiting) unawaited_at_ = now;
   if (now > unawaited_at_ + absl::Milliseconds(request_.timeout_ms) && !status_.hangs) {
     status_.hangs = true;
     sender_.Announce(/*is_urgent=*/true);
@@ -180,8 +193,8 @@ void LocalMember::Advance() {
 // Completes the answer with this member's position and the node ranks that train, and emits it.
 void LocalMember::SendAnswer(Answer answer) {
   answer.position = position();
-  // A volunteer has only offered to take rank 0. If the agent kept that rank in its position, it
-  // would count as the user's request after a reconnection.
+  // A machine *volunteers* for rank 0 if no other one asks for it. The agent sends this position
+  // back after a reconnection, where that rank would count as the user's request.
   if (status_.volunteers) answer.position.node_rank = kNone;
   answer.may_restart = MayRestart(status_, membership_);
   answer.present = TrainingRanks(position(), membership_);
@@ -227,6 +240,7 @@ bool LocalMember::IsAwaited() const {
 std::vector<const RemoteMember*> LocalMember::Awaited() const {
   std::vector<const RemoteMember*> awaited;
   for (const auto& [node_rank, other] : membership_.ranked()) {
+    // A late machine is awaited only after this one has passed the barrier at which it begins.
     const bool trains =
         Trains(other->status) && other->position().first_barrier <= position().passed_barrier;
     bool is_awaited = false;
@@ -257,8 +271,10 @@ std::optional<Answer> LocalMember::TryAnswer() {
       if (request_.key.purpose == Purpose::kScript) status_.position.count = request_.key.count + 1;
       return Answer{.key = request_.key, .values = *std::move(values)};
     }
+    // The gather of init_process_group belongs to the job's start, and has its timeout.
     if (request_.key == kFirstKey) return TryAnswerEnter();
   }
+  // The request cannot end while others wait for this machine in an earlier gather.
   if (const std::optional<Key> key =
           FindGatherToJoinFirst(request_, position(), membership_, gathers_))
     return Answer{AnswerType::kGatherFirst, *key};
@@ -279,7 +295,8 @@ std::optional<Answer> LocalMember::TryAnswerBarrier() {
   return Answer{};
 }
 
-// It also waits for the ranks that are taken, but have not been heard from yet.
+// kFinish waits for the machines that still train and have not passed this one's last step. It also
+// waits for the `expected` ranks, which are taken by machines that have not been heard from yet.
 std::optional<Answer> LocalMember::TryAnswerFinish() const {
   const bool have_all_finished = Awaited().empty() && membership_.expected().empty();
   if (have_all_finished || context_->now() >= requested_at_ + kExitBarrierMax) return Answer{};
@@ -313,7 +330,7 @@ std::optional<Answer> LocalMember::TryAnswerEnter() {
 // A late machine asks for the others' position in the loop. It names a barrier that nobody can have
 // passed yet, and all answer there.
 void LocalMember::RequestJoinState() {
-  if (position().first_barrier == kNone) barrier_.StartAheadOfOthers();
+  if (position().first_barrier == kNone) barrier_.StartAheadOfOthers();  // sets first_barrier
   request_.key = {.count = 0,
                   .purpose = Purpose::kJoinState,
                   .step = std::max<uint64_t>(position().first_barrier, 1) - 1};

@@ -10,7 +10,12 @@
 // restart from a checkpoint.
 //
 // In a position, `machines` is --nnodes and `ranks` is --nproc-per-node. A candidate's `node_rank`
-// is the one that it asks for, or kNone. `count` counts the script's collectives.
+// is the one that it asks for, or kNone. `count` counts the script's collectives. `machines` and
+// `ranks` are the *sizes*, which must match on all machines.
+//
+// The owner calls Advance after every event, and Take for a host's Grant. While this machine is a
+// candidate, it also polls Refusal and TakeNotice. own_ is this machine's status, which
+// sender_->Announce sends to the others, and membership_ has theirs.
 #include "daemon/core/collective/rank_assignment.h"
 
 #include <algorithm>
@@ -113,11 +118,14 @@ bool RankAssignment::MayStartWorld(const std::vector<const RemoteMember*>& candi
          RankHolders(membership_).empty() && std::ranges::none_of(candidates, goes_first);
 }
 
+// A candidate may volunteer for rank 0, and may start a world. A holder grants the free ranks if it
+// is the host.
 void RankAssignment::Advance(absl::Time now) {
   const MemberPosition& position = own_.position;
-  // A candidate restarts the timers for its refusal and its notice while they do not apply.
   if (!position.has_rank()) {
     Volunteer(now);
+    // Refusal counts the time without a free rank, and TakeNotice that of waiting for a restart.
+    // Each clock is reset while its condition does not hold.
     const bool is_free = !WhyNoRankIsFree().has_value();
     if (is_free) rank_free_at_ = now;
     if (!is_free || !IsRestartable()) awaits_restart_since_ = now;
@@ -181,34 +189,39 @@ std::optional<Answer> RankAssignment::WhyNoRankIsFree() const {
 // If the machine of rank 0 is lost, nobody would start the next world. The candidate with the best
 // claim then volunteers for rank 0. It keeps its claim while the others restart, and yields only to
 // a better one.
-// Here `host` is the machine whose --nnodes and --nproc-per-node the next world takes. It may be a
-// candidate.
 void RankAssignment::Volunteer(absl::Time now) {
-  const MemberPosition* const host = FindHost(own_, membership_);
-  if (host == nullptr) return;
+  // The position of the machine whose sizes the next world takes, which may be a candidate.
+  const MemberPosition* const sizes = FindHost(own_, membership_);
+  if (sizes == nullptr) return;
   MemberPosition& position = own_.position;
   const auto before = std::tuple(position.node_rank, position.ranks);
-  if (RequestedRankOf(own_) == kNone) {
-    const NextWorld next = PlanNextWorld(own_, membership_, *host);
+  if (RequestedRankOf(own_) == kNone) {  // the user has left this machine's rank open
+    const NextWorld next = PlanNextWorld(own_, membership_, *sizes);
     if (next.is_rank_0_held) rank_0_held_at_ = now;
     // Wait a little first, because the machine of rank 0 may be about to enter.
-    const bool is_due = now >= rank_0_held_at_ + kFailTogether &&
-                        (host->has_rank() ? IsRestartable() : now >= entered_at_ + kFailTogether);
-    own_.volunteers =
-        next.new_rank_0 == &own_ && (own_.volunteers || (is_due && next.missing == 0));
+    const bool is_rank_0_lost = now >= rank_0_held_at_ + kFailTogether;
+    // A running world must be able to restart. Without one, all candidates get time to enter.
+    const bool world_may_begin =
+        sizes->has_rank() ? IsRestartable() : now >= entered_at_ + kFailTogether;
+    const bool may_begin_claim = is_rank_0_lost && world_may_begin && next.missing == 0;
+    const bool has_best_claim = next.new_rank_0 == &own_;
+    own_.volunteers = has_best_claim && (own_.volunteers || may_begin_claim);
     position.node_rank = own_.volunteers ? 0 : kNone;
   }
   // The founder of a world sets --nproc-per-node, so it must know the job's value.
-  if (position.node_rank == 0) position.ranks = host->ranks;
+  if (position.node_rank == 0) position.ranks = sizes->ranks;
   if (std::tuple(position.node_rank, position.ranks) != before)
     sender_->Announce(/*is_urgent=*/true);
 }
 
-// Tells the user once why this candidate waits for a restart.
+// Returns for the user why this candidate waits for a restart, but only once. Otherwise it returns
+// an empty string.
 std::string RankAssignment::TakeNotice(absl::Time now) {
-  const MemberPosition* const host = FindHost(own_, membership_);
-  if (host == nullptr || now < awaits_restart_since_ + kNoticeDelay) return "";
-  const NextWorld next = PlanNextWorld(own_, membership_, *host);
+  const MemberPosition* const sizes = FindHost(own_, membership_);
+  if (sizes == nullptr || now < awaits_restart_since_ + kNoticeDelay) return "";
+  const NextWorld next = PlanNextWorld(own_, membership_, *sizes);
+  // Scripts keep their checkpoints on the machine of rank 0. The others do not restart if the
+  // candidate for that rank has none (saved_step is 0), while they have one.
   const bool lacks_checkpoint = next.new_rank_0 != nullptr &&
                                 next.new_rank_0->position.node_rank == 0 &&
                                 next.new_rank_0->saved_step == 0 && next.saved_step > 0;
@@ -224,7 +237,7 @@ std::string RankAssignment::TakeNotice(absl::Time now) {
   if (std::exchange(has_reported_wait_, true)) return "";
   if (next.missing != 0) {
     return absl::StrCat("this machine waits for ", next.missing, " more of the job's ",
-                        host->machines,
+                        sizes->machines,
                         " machines, because a restart needs all of them. The others train on");
   }
   return next.is_rank_0_held

@@ -8,6 +8,10 @@
 // Replicas either gossip, and then report 0 local steps, or keep a global model as in DiLoCo. With
 // a global model they sync in the background, so a slow link shows as many local steps instead of
 // waits. Each replica there *owns* a slice of the model, and runs the outer optimizer for it.
+//
+// A rule returns a Finding, which is empty if it does not match. The Blame functions word one.
+// Outlier returns the replica that stands out from the median by kOutlierFactor, or null. A replica
+// *is starved* if its machine lacks processor time.
 #include "daemon/core/progress/bottleneck.h"
 
 #include <algorithm>
@@ -82,6 +86,7 @@ Finding AwaitedTrainer(const PacedReplicas& replicas) {
   const PacedReplica* slowest =
       SlowestTrainer(replicas, is_noisy ? kOutlierFactor : 1 + kLostShareMin);
   if (slowest == nullptr || slowest->pace.owner_share >= kBusyOwnerShare) return std::nullopt;
+  // The others must wait clearly longer than the slowest trainer, and at least twice as long.
   const double others = UsualIdleShare(replicas);
   const double extra_wait = others - IdleShare(slowest->pace);
   if (extra_wait < std::max(kLostShareMin, others / 2)) return std::nullopt;
@@ -156,13 +161,15 @@ Finding RareSyncs(const PacedReplicas& replicas) {
     return BlameMachine(Bottleneck::kOwner, owner, "the processor of ", evidence,
                         "Leave more cores free there, or add machines, so that each owns less");
   }
-  // An owner also waits for the update of a slow trainer. Straggler reports that case.
-  const PacedReplica* slowest = SlowestTrainer(replicas);
-  // The test is whether two of its steps, counted in usual steps, explain the interval.
-  if (slowest != nullptr && !waits &&
-      explains(2 * OwnStepSeconds(slowest->pace) * MedianOf(replicas, &Pace::steps_per_second)))
-    return std::nullopt;
-  // An older daemon does not tell whether its links are busy, so they may be the cause.
+  // An owner also waits for the update of a slow trainer. If two steps of that trainer explain the
+  // interval, Straggler reports it instead.
+  if (const PacedReplica* slowest = SlowestTrainer(replicas); slowest != nullptr && !waits) {
+    const double usual_steps_per_slow_step =
+        OwnStepSeconds(slowest->pace) * MedianOf(replicas, &Pace::steps_per_second);
+    if (explains(2 * usual_steps_per_slow_step)) return std::nullopt;
+  }
+  // What is left is a starved machine or a busy link. An older daemon reports no link_load, so its
+  // links may be the cause.
   const auto may_delay = [](const PacedReplica& each) {
     const std::optional<LinkLoad>& load = each.pace.link_load;
     return each.pace.is_starved || !load.has_value() || load->busy_share >= kBusyLinkShare;
@@ -216,10 +223,11 @@ std::vector<Bottleneck> ApplySpeedRules(const PacedReplicas& replicas) {
     if (!found.has_value()) continue;
     // A later rule is added only if it names another machine. RareSyncs and CostlyGossip would
     // claim any wait as theirs, so they count only if nothing else explains it.
-    const bool names_another_machine = rule != RareSyncs && rule != CostlyGossip &&
-                                       !found->machine.empty() &&
-                                       std::ranges::count(all, found->node, &Bottleneck::node) == 0;
-    if (all.empty() || names_another_machine) all.push_back(*std::move(found));
+    const bool claims_any_wait = rule == RareSyncs || rule == CostlyGossip;
+    const bool names_another_machine =
+        !found->machine.empty() && std::ranges::count(all, found->node, &Bottleneck::node) == 0;
+    if (all.empty() || (names_another_machine && !claims_any_wait))
+      all.push_back(*std::move(found));
   }
   if (!all.empty()) return all;
   return {{.kind = Bottleneck::kNone, .finding = "limited only by the trainers' own speed"}};

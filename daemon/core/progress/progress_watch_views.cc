@@ -45,6 +45,7 @@ std::vector<RunProgress> ProgressWatch::Describe(absl::string_view run_id) const
   return all;
 }
 
+// While the run trains, only the replicas that train count. After its end, all members do.
 RunProgress ProgressWatch::Describe(const Run& run) const {
   RunProgress progress = {
       .run_id = run.run_id(), .phase = PhaseOf(run), .machines = MachinesOf(run)};
@@ -63,7 +64,7 @@ RunProgress ProgressWatch::Describe(const Run& run) const {
           std::max<double>(progress.steps_per_second, pace.steps_per_second);
     if (trainer.local_steps != 0) local_steps.push_back(static_cast<double>(trainer.local_steps));
   }
-  std::ranges::sort(local_steps);
+  std::ranges::sort(local_steps);  // for their median
   if (!local_steps.empty()) progress.local_steps = local_steps[(local_steps.size() - 1) / 2];
   if (progress.steps_per_second > 0 && progress.run_steps > progress.step)
     progress.seconds_left =
@@ -84,9 +85,8 @@ RunProgress ProgressWatch::Describe(const Run& run) const {
   lost_machines.Update(FatesOf(run));
   progress.lost_machines = lost_machines.List();
   // A run that has ended has no present bottleneck, so its usual one is shown. The same holds at
-  // the last step, while replicas still save.
+  // the last step, while replicas still save, unless the others are seen to wait for one machine.
   const bool is_at_end = progress.run_steps != 0 && progress.step >= progress.run_steps;
-  // The exception is a bottleneck for which the others are seen to wait (is_awaited).
   if (!is_training || (is_at_end && !progress.bottleneck.is_awaited))
     progress.bottleneck = progress.usual_bottleneck;
   return progress;
@@ -127,6 +127,7 @@ RunPhase ProgressWatch::PhaseOf(const Run& run) const {
   };
   if (has_lost_replicas && !std::ranges::any_of(run.members(), ends_with_run))
     return RunPhase::kCrashed;
+  // The run has ended cleanly. It fell short of its last step, unless that is unknown.
   return planned_steps != 0 ? RunPhase::kStopped : RunPhase::kFinished;
 }
 
@@ -202,7 +203,8 @@ std::vector<Bottleneck> ProgressWatch::BottlenecksOf(const Run& run) const {
     const ReplicaInfo& info = member.info;
     // A replica on a slow link is left out of the global model's syncs, or of some gossip
     // exchanges.
-    const bool is_left_out = info.global_part.is_left_out != 0 || info.share.halvings != 0;
+    const bool skips_exchanges = info.share.halvings != 0;  // it joins one in 2^halvings
+    const bool is_left_out = info.global_part.is_left_out != 0 || skips_exchanges;
     if (Trains(member))
       replicas.push_back({member.node, names[member.node], info.pace, is_left_out});
   }
@@ -245,8 +247,9 @@ std::optional<LossPoint> ProgressWatch::LossOf(const Run& run) const {
 }
 
 // Adds the rates between the run's machines to `traffic`, by receiver and source. Each replica
-// reports its total rate, and one byte for each source's part of it. The bytes count only if they
-// refer to the same list of replicas (`view`) as this daemon has.
+// reports its total rate, and in pace.sources one byte for each source's part of it. Those are in
+// the order of a *view*, the list of a round's replicas, and count only if its hash is that of this
+// daemon's view.
 void ProgressWatch::AddTraffic(const Run& run, TrafficSnapshot* traffic) const {
   if (!run.started()) return;
   const std::shared_ptr<const RoundView> view = run.ViewOf(Next(run.newest_round()));

@@ -149,6 +149,7 @@ absl::Status SteerCalls::BeginSave(const std::string& name, Call* call) {
   for (const auto& [run_id, run] : runs_) {
     if (WithoutShard(run_id) != *found || run->config().is_transfer) continue;
     for (const auto& [replica, member] : run->members()) {
+      // A repeated stop also reports the checkpoints of the replicas that have stopped already.
       const bool is_listed = Trains(member) || (stops && HasStopped(member));
       if (!is_listed) continue;
       any_trains |= Trains(member);

@@ -61,6 +61,7 @@ void SteeredTrainers::Follow(absl::FunctionRef<bool(const Run&)> is_stopping) {
       // A later trainer goes by the newest stop, because an older one may be from before a restart.
       const bool waits_for_next_save =
           came_later ? orders_.NewestStopWaits(entry.order.run_id) : entry.order.at_next_save;
+      // A pending stop is not replaced. Its ticket then answers this order, too.
       if (!trainer.request.stops) {
         ++last_ticket_;
         trainer.request = {
@@ -124,6 +125,7 @@ void SteeredTrainers::NoteAnswer(uint64_t ticket, LocalReplica* replica, Trainer
                                   status.checkpoint_path));
   } else {
     context_->Warn(absl::StrCat(who, " could not save, and trains on: ", status.checkpoint_error));
+    // Clear the stop, unless a newer request has come meanwhile.
     if (ticket == trainer->request.ticket) trainer->request = {.ticket = ticket};
     replica->Ask(trainer->request);
   }

@@ -4,13 +4,17 @@
 // - An *order* asks a run's trainers to checkpoint or stop, or a drained daemon to accept trainers
 //   again (*undrain*).
 // - An *eviction* bans a machine from the mesh. Its daemon then *drains*: it refuses trainers, and
-//   lets its replicas leave.
+//   lets its replicas leave. An *admission* lifts the ban.
 //
 // Both travel in the regular status messages between daemons: Record is what this one sends, and
 // Merge takes in another one's. After each change, Follow applies them here.
 //
 // Give and Change start an action for an operator who has called this daemon. On takes a local
 // trainer's report, and Tick runs on a timer.
+//
+// A *run* is a named group of replicas that train one model, each in a *trainer* process. A *node*
+// is one daemon. orders_ and evictions_ have what all daemons know of these, and peer_reports_ each
+// other daemon's last status.
 #include "daemon/core/steering/steering.h"
 
 #include <algorithm>
@@ -223,7 +227,7 @@ bool Steering::IsEvicted(NodeId node) const {
          evictions_.Find(node, SteeringStateOf(node).machine) != nullptr;
 }
 
-// The status of the member's trainer, from this daemon or from the last report of its own.
+// The status of the member's trainer. For a remote one it is from its daemon's last report.
 std::optional<TrainerRow> Steering::RowOf(const Member& member) const {
   if (member.node == context_->self().node_id) return trainers_.Find(member.info.replica_id);
   const auto other = peer_reports_.find(member.node);

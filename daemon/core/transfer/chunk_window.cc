@@ -8,8 +8,9 @@
 //   kVerified     It is served to the next trainer, its *reader*, and acknowledged to the source.
 //   kSettled      The source has answered that. The chunk leaves once the reader acknowledges it.
 //
-// Requests are those of gossip. Their field `round` carries the chunk's position, and
-// `oldest_round` says whether they ask for the chunk or acknowledge it.
+// A transfer borrows the PullRequest with which replicas fetch each other's weights in training.
+// Its field `round` carries the chunk's position, and `oldest_round` says whether it asks for the
+// chunk or acknowledges it. So an acknowledgement is a pull, too, but brings no data.
 //
 // The owner calls Add for each part, passes on the trainer's and the transport's events, calls
 // Advance after each, and Tick on a timer. It gives up if lost_source_ gets set.
@@ -122,12 +123,13 @@ bool ChunkWindow::PullOrAcknowledge(Round position, Chunk* chunk) {
   const TransferMember& source = *chunk->neighbors.source;
   const bool wants_data = chunk->state == State::kMissing;
   LinkStatistics& link = context_->link(source.node);
-  // WindowBytes is what keeps the link busy.
+  // One chunk takes at most kSlotBytes, and WindowBytes is what keeps the link busy.
   if (wants_data && open_pull_bytes_ > transfer::kSlotBytes &&
       open_pull_bytes_ >= link.inbound.WindowBytes(context_->LeastRoundTrip(source.node))) {
     chunk->unanswered_since = absl::InfiniteFuture();  // waiting for room is not the source's fault
     return false;
   }
+  // Start the clock by which Tick gives up on the source, unless it runs from an earlier attempt.
   chunk->unanswered_since = std::min(chunk->unanswered_since, context_->now());
   Mesh& mesh = context_->mesh();
   // is_paused_ holds from a failed pull until the next Tick.
@@ -168,6 +170,8 @@ void ChunkWindow::On(const PullAnswered& event) {
   context_->link(pull.peer).inbound.Begin(context_->now(), pull.chunk->wire_bytes());
 }
 
+// An answered acknowledgement settles its chunk, and a chunk that has arrived is due for the
+// trainer. Any other pull is repeated.
 void ChunkWindow::On(const PullEnded& event) {
   const auto found = pulls_.extract(event.request_id);
   if (found.empty()) return;
@@ -215,8 +219,8 @@ void ChunkWindow::On(const PullRequested& event) {
   const bool can_serve = chunk != chunks_.end() && chunk->second.state >= State::kVerified &&
                          IsFrom(request, chunk->second.neighbors.reader);
   if (request.oldest_round == Round{wire::kChunkAcknowledged}) {
-    if (can_serve) chunk->second.neighbors.reader = nullptr;
-    return Answer(request, wire::Verdict::kGone);  // any final answer ends that pull
+    if (can_serve) chunk->second.neighbors.reader = nullptr;  // lets Slide free the slot
+    return Answer(request, wire::Verdict::kGone);             // any final answer ends that pull
   }
   if (!can_serve && held_.size() >= kHeldRequestsMax) return Answer(request, wire::Verdict::kBusy);
   // The reader has given up any earlier request for this chunk.
@@ -267,14 +271,14 @@ void ChunkWindow::Tick() {
     if (operation.peer == own_.node ||
         now < operation.since + kHangTime + context_->LinkPatience(operation.peer))
       return;
-    operation.since = now;
+    operation.since = now;  // or each further tick would cut the link again
     hung.insert(operation.peer);
   };
   for (auto& [id, pull] : pulls_) check_for_hang(pull);
   for (auto& [id, send] : sends_) check_for_hang(send);
   for (const NodeId node : hung) context_->mesh().CutLink(node, "a transfer over it hangs");
   for (const auto& [position, chunk] : chunks_) {
-    if (chunk.unanswered_since == absl::InfiniteFuture()) continue;
+    if (chunk.unanswered_since == absl::InfiniteFuture()) continue;  // it awaits no answer
     const absl::Duration queued = context_->LinkPatience(chunk.neighbors.source->node);
     if (now >= chunk.unanswered_since + kHangTime + kTransferOutageMax + 2 * queued)
       Drop(chunk.neighbors.source);

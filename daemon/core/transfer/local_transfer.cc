@@ -38,6 +38,11 @@ constexpr absl::Duration kHeartbeatInterval = absl::Seconds(10);
 // The parts of the state itself are numbered from 1.
 constexpr uint32_t kManifestPart = 0;
 
+// Whether `member` has fixed another set of members than the one with the hash `group`.
+bool IsInOtherGroup(const TransferMember& member, uint64_t group) {
+  return member.stage != TransferStage::kWaiting && member.group != group;
+}
+
 }  // namespace
 
 LocalTransfer::LocalTransfer(const TransferRequested& event, absl::string_view site,
@@ -65,7 +70,7 @@ bool LocalTransfer::Follow(absl::Span<const TransferMember* const> reported) {
     heartbeat_at_ = context_->now();
     context_->Emit(ReportProgress{own_.attach, ""});
   }
-  if (has_ended_) {
+  if (has_ended_) {  // it has succeeded, and its reply waits for the members that still fetch
     if (std::ranges::none_of(reported, [this](const auto* one) { return IsFetching(*one); }))
       End(attach::ReplyCode::kOk, "");
     return false;
@@ -91,9 +96,8 @@ void LocalTransfer::FormGroup(absl::Span<const TransferMember* const> reported) 
     present.push_back(member);
     group += Hash64({member->node.high, member->node.low, member->session, Value(member->attach)});
   }
-  const size_t in_other_groups = std::erase_if(present, [group](const TransferMember* member) {
-    return member->stage != TransferStage::kWaiting && member->group != group;
-  });
+  const size_t in_other_groups = std::erase_if(
+      present, [group](const TransferMember* member) { return IsInOtherGroup(*member, group); });
   if (present.size() < request_.replicas || in_other_groups > 0) {
     if (context_->now() < began_at_ + patience()) return;
     return End(attach::ReplyCode::kStartTimeout,
@@ -120,8 +124,7 @@ void LocalTransfer::Refresh(absl::Span<const TransferMember* const> reported) {
     const bool answers = context_->mesh().Answers(member.node, member.session);
     // A member that has ended is no longer reported. One in another group has begun a later
     // transfer.
-    const bool has_left = found == reported.end() || ((*found)->stage != TransferStage::kWaiting &&
-                                                      (*found)->group != own_.group);
+    const bool has_left = found == reported.end() || IsInOtherGroup(**found, own_.group);
     // A silent daemon gets kTransferOutageMax to come back.
     const bool is_gone =
         has_left ||
@@ -151,6 +154,8 @@ void LocalTransfer::AddPart(uint32_t part, uint64_t bytes) {
   window_.Add(part, bytes, NeighborsInChain(members_, *own, part));
 }
 
+// Moves the window on, and ends the member if it has succeeded, has lost a source, or its trainer
+// is silent. Returns whether it has ended.
 bool LocalTransfer::Advance() {
   const bool trainer_is_comparing = own_.stage == TransferStage::kMet && window_.is_empty();
   // The trainer's silence counts only while it has something to do.

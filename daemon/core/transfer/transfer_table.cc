@@ -28,6 +28,7 @@ void TransferTable::On(const TransferRequested& event) {
 }
 
 // The trainer has handled a chunk, has compared its state with the source's, or sends a heartbeat.
+// The other daemons must hear of the comparison, and of the member's end, which Advance returns.
 void TransferTable::On(const TransferReported& event) {
   const auto found = locals_.find(event.attach);
   if (found == locals_.end() || found->second->has_ended()) return;
@@ -153,8 +154,9 @@ uint64_t TransferTable::InvitationOf(ReplicaId replica, bool is_for_weights) con
 // needs runs older software without transfers.
 std::string TransferTable::DescribeReleaseMismatch(const LocalTransfer& local) const {
   const transfer::Request& request = local.request();
-  // In place of a transfer, such a trainer starts a run named "RUN@NUMBER-PURPOSE", where a long
-  // RUN is truncated. Its seed is the transfer_id, unless its purpose is "start".
+  // In place of a transfer, such a trainer starts a helper run (is_transfer), and waits there for
+  // the others. That is named "RUN@NUMBER-PURPOSE", where a long RUN is truncated. Its seed is the
+  // transfer_id, unless its purpose is "start".
   constexpr size_t kPrefixBytesMax = 190;
   const std::string prefix = (request.run_id + "@").substr(0, kPrefixBytesMax);
   for (const auto& [run_id, run] : runs_) {
@@ -165,6 +167,7 @@ std::string TransferTable::DescribeReleaseMismatch(const LocalTransfer& local) c
              "ones: update all trainers of the run";
     }
   }
+  // The invited replica's daemon is too old if it has reported no list of members.
   const Run* run = runs_.Find(request.run_id);
   if (run == nullptr) return "";
   for (const auto& [replica, member] : run->members()) {
