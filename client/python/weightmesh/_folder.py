@@ -57,9 +57,11 @@ class FolderLock:
         self.number = 0  # of its file, while it is held
         self._released = threading.Event()
         self._heartbeat: threading.Thread | None = None
-        self._seen = b""  # the last content of another holder's file
-        self._read_at = -math.inf  # when that file was last read
-        self._beat_at = -math.inf  # the earliest time at which its last change may have happened
+        # What `_lives` has seen of another holder's heartbeat. It is kept between calls, so that
+        # a holder that was seen alive a moment ago needs no new wait.
+        self._other_content = b""
+        self._other_read_at = -math.inf
+        self._other_beat_at = -math.inf  # the earliest time at which the content may have changed
 
     def take(self, preempts: int = 0) -> bool:
         """Takes the lock, or returns False if a live process holds it.
@@ -67,21 +69,22 @@ class FolderLock:
         If the holder's file has the number `preempts`, the lock is taken from it by force.
         """
         self._folder.mkdir(parents=True, exist_ok=True)
-        is_new = False  # our file, if we have one, was created in this call
+        has_just_created = False  # our file, if we have one, is from this call
+        # Each pass creates a file, and the next pass confirms that it is still the newest.
         while True:
             numbers = self._numbers()
             newest = max(numbers, default=0)
             # A holder that has just released looks dead, and another one may have come since, with
             # a lower number. So a new file counts only if no older one is locked.
             older = map(self._path, numbers - {newest, preempts})
-            # Each pass creates a file, and the next pass confirms that it is still the newest.
-            if self._is_own(newest) and not (is_new and any(map(is_locked, older))):
+            if self._is_own(newest) and not (has_just_created and any(map(is_locked, older))):
                 for number in numbers - {newest}:
                     self._path(number).unlink(missing_ok=True)
                 return True
-            is_new = True
+            has_just_created = True
             self.release()
             with contextlib.suppress(FileNotFoundError, FileExistsError):  # another was faster
+                # With 0 there is no file, and so no holder.
                 if newest not in (0, preempts) and self._lives(self._path(newest)):
                     return False
                 self._hold(newest + 1)
@@ -170,11 +173,11 @@ class FolderLock:
             # If we would see the holder's flock, then its absence proves that the holder is dead.
             if is_held is False and text.startswith(lock_domain(self._folder)):
                 return False
-            if text != self._seen:
+            if text != self._other_content:
                 # The file has changed at some time since our previous read.
-                self._seen, self._beat_at = text, self._read_at
-            now = self._read_at = time.monotonic()
-            if now < self._beat_at + _FRESH_SECONDS:
+                self._other_content, self._other_beat_at = text, self._other_read_at
+            now = self._other_read_at = time.monotonic()
+            if now < self._other_beat_at + _FRESH_SECONDS:
                 return True
             if now > began + _SILENT_SECONDS:
                 return False

@@ -103,8 +103,9 @@ class Loops:
         with self._checkpointer.busy():
             last_stop = self.reached.step if self.reached is not None else 0
             iterations = yield from self._iterations(mesh, last_stop, stop, total, is_epoch=False)
-            # The run was past the stop already, or has jumped over it.
-            if not iterations or (stop < mesh.steps and not self._is_overrun):
+            # After an overrun it is the script's own steps that have led beyond the stop.
+            has_jumped_over_stop = stop < mesh.steps and not self._is_overrun
+            if not iterations or has_jumped_over_stop:
                 self._schedules.note_past_stop(is_present_step=stop == mesh.steps)
             # Without `total`, any loop may be the last.
             if total is None or stop >= total:

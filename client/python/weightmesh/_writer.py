@@ -96,7 +96,8 @@ class _Folder:
         self._lock = FolderLock(path, "writer", self._watch_steps)
         self._status_lock = threading.Lock()
         self._has_warned = False
-        self._granted_step: int | None = None  # in this step the script may be writing
+        # The step at which is_writer last returned True. The script may be writing while it lasts.
+        self._granted_step: int | None = None
         self._watched_step: int | None = None  # the step at the lock's last heartbeat
         self._stands_still = False
 
@@ -170,9 +171,11 @@ class _Folder:
         status = self._read_status(version)
         if status is None or status.written_at <= own.replaces_until():  # none, or an outdated one
             return False
-        # If we are out of the run, or lack a global average that it has, any better version counts.
-        if own.is_apart or own.has_left or (status.version.is_agreed and not version.is_agreed):
+        is_out_of_run = own.is_apart or own.has_left
+        lacks_average = status.version.is_agreed and not version.is_agreed
+        if is_out_of_run or lacks_average:
             return status.version > version
+        # Replicas that train together are always a few steps apart.
         return status.version.shared_step >= version.shared_step + _STEPS_BEHIND
 
     def _take_over(self, own: VersionTracker) -> bool:
@@ -180,9 +183,9 @@ class _Folder:
         version, began = own.version(), time.monotonic()
         while not own.is_apart and (status := self._read_status(version)) is not None:
             behind = version.shared_step - status.version.shared_step
-            has_missed_consensus = version.is_agreed and status.version < version
+            has_missed_average = version.is_agreed and status.version < version
             hangs = status.stands_still and behind >= _STEPS_BEHIND
-            if not (status.is_apart or has_missed_consensus or hangs):
+            if not (status.is_apart or has_missed_average or hangs):
                 break
             # The writer has not recovered within the grace period.
             if time.monotonic() > began + _GRACE_SECONDS:

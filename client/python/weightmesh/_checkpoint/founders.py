@@ -126,10 +126,11 @@ def gather(own: Report, count: int, run_id: str, step: int, broadcast: Broadcast
     reports = [Report(*broadcast(0, own.entered_step, own.encode()))]
     disagrees = _disagrees(reports[0], own, run_id, step)
     while len(reports) < count:
-        is_known = any(each.replica == own.replica for each in reports)
-        # If the second broadcast shows that anyone disagrees, all founders report.
+        has_reported = any(each.replica == own.replica for each in reports)
+        # The second broadcast is also the poll: a founder that disagrees wins it. If the winner
+        # agrees, all do, and the exchange ends. Otherwise all remaining founders report.
         must_report = disagrees if len(reports) == 1 else True
-        if is_known:
+        if has_reported:
             priority = 0
         elif must_report:
             priority = 2  # a founder that disagrees goes first

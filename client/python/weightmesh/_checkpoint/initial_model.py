@@ -62,7 +62,7 @@ class InitialModel:
         self._buffers = set(buffers_of(self._module))
         self._restorer = CodeRestorer(own, keeps_tensors=True)  # knows the initial functions
         # The initial checksums of the entries that load_state_dict would ignore.
-        self._unloaded = self._find_unloaded(own)
+        self._ignored_by_load = self._find_ignored_by_load(own)
         self._base: dict[str, str | None] = {}  # by entry: the checksum of this rank's shard
         has_frozen = not all(value.requires_grad for value in self._module.parameters())
         # A parameter with optimizer state has been trained, even if it is frozen now.
@@ -77,12 +77,13 @@ class InitialModel:
                 seen[key] = checksum(own[name]) if self._writes else "unused"
             if seen[key] is not None:
                 self._base[name] = seen[key]
-        self._kept = self._names - self._base.keys()  # each checkpoint holds these
+        self._stored = self._names - self._base.keys()  # each checkpoint holds these
 
     def note_resume(self, state: Mapping[str, Any]) -> None:
         """Keeps storing what the resumed file stored, because the script may not rebuild it."""
+        # A file without a "base" was written whole, and says nothing about what must be stored.
         left_out = state.get(MODEL, {}).get("base", self._names)
-        self._kept |= self._names - set(left_out)
+        self._stored |= self._names - set(left_out)
 
     def without_base(self, unite: Callable[[set[str]], set[str]] | None) -> dict[str, Any]:
         """Returns the addition to a checkpoint's `state` that leaves the base out of the file.
@@ -91,14 +92,14 @@ class InitialModel:
         if any replica needs it, because any of them may resume from this file.
         """
         own = self._entries()
-        self._drop_changed(own)
+        self._store_changed_base(own)
         if unite is not None:
-            self._kept = unite(self._ranks.on_first(lambda: self._kept))
+            self._stored = unite(self._ranks.on_first(lambda: self._stored))
         base = {
             # A DTensor needs the checksum of the whole tensor, so that any sharding can resume.
             name: whole_checksum(own[name]) if hasattr(own[name], "placements") else known
             for name, known in self._base.items()
-            if name not in self._kept
+            if name not in self._stored
         }
         return {MODEL: {"base": base}}
 
@@ -108,8 +109,8 @@ class InitialModel:
             return
         self._has_checked_base_size = True
         own = self._entries()
-        self._drop_changed(own)
-        base = _bytes([own[name] for name in self._names - self._kept])
+        self._store_changed_base(own)
+        base = _bytes([own[name] for name in self._names - self._stored])
         whole = _bytes([own, state])
         if base >= _REPORTED_BASE_BYTES_MIN and 2 * base > whole and self._ranks.rank == 0:
             _log.warning(
@@ -128,10 +129,10 @@ class InitialModel:
         if self._ranks.rank > 0:
             return
         stored = {name: value for name, value in own.items() if name not in left_out}
-        unloaded = self._find_unloaded(own)
+        ignored = self._find_ignored_by_load(own)
         unreadable = find_unreadable(stored, own)  # the tensors that a safe torch.load would refuse
         gained_or_lost = (own.keys() - self._buffers - self._names) | (self._names - own.keys())
-        changed = {name for name, now in unloaded.items() if now != self._unloaded.get(name, now)}
+        changed = {k for k, now in ignored.items() if now != self._ignored_by_load.get(k, now)}
         new_code = set(self._restorer.lacks(Split(own, keeps_tensors=True)))
         causes = {
             "the model has gained or lost it since the Mesh was made. Register it before that, "
@@ -154,17 +155,17 @@ class InitialModel:
             part.reshard()
         return dict(self._module.state_dict())
 
-    def _drop_changed(self, own: Mapping[str, object]) -> None:
-        """Removes from the base all entries whose values have changed since the start."""
+    def _store_changed_base(self, own: Mapping[str, object]) -> None:
+        """Adds the entries of the base whose values have changed since the start to `_stored`."""
 
         def changed() -> set[str]:
-            names = self._names - self._kept if self._writes else ()
-            return self._kept | {x for x in names if checksum(own.get(x)) != self._base[x]}
+            names = self._names - self._stored if self._writes else ()
+            return self._stored | {x for x in names if checksum(own.get(x)) != self._base[x]}
 
         # Under DDP rank 0 may be here alone. Under FSDP2 a change in any shard counts.
-        self._kept = changed() if self._is_group else set().union(*self._ranks.on_all(changed))
+        self._stored = changed() if self._is_group else set().union(*self._ranks.on_all(changed))
 
-    def _find_unloaded(self, own: Mapping[str, object]) -> dict[str, str | None]:
+    def _find_ignored_by_load(self, own: Mapping[str, object]) -> dict[str, str | None]:
         """The checksums of computed entries, which load_state_dict would silently ignore."""
         # The entries that hooks or layers have added, beyond parameters and buffers.
         added = added_names(self._module, own)

@@ -48,8 +48,8 @@ class Lease:
         self._poll_seconds = _URL_POLL_SECONDS if isinstance(location, Url) else _DISK_POLL_SECONDS
         self._name, self._process = secrets.token_hex(8).encode(), os.getpid()
         self._counts = itertools.count()
-        self._is_over = threading.Event()
-        self._has_claimed = False
+        self._cancelled = threading.Event()
+        self._has_claimed = False  # we may have written the file, so `close` must check it
         self._heartbeat: threading.Thread | None = None
 
     def wait(
@@ -63,7 +63,7 @@ class Lease:
         at the start and whenever the holder changes. on_wait() is called before each sleep.
         """
         seen, seen_at = None, time.monotonic()
-        holders: set[bytes] = set()
+        holders: set[bytes] = set()  # the names of those for which we have waited
         with contextlib.suppress(OSError):  # the write itself will show what is wrong
             while not self._is_own(content := self._read()):
                 if content != seen:
@@ -72,8 +72,8 @@ class Lease:
                         self._on_heartbeat_seen()
                     seen, seen_at = content, time.monotonic()
                 holder, _, _ = (content or b"").partition(b" ")
-                is_new = content is None or holder not in holders
-                if self._is_over.is_set() or (is_new and is_needless()):
+                has_changed_hands = content is None or holder not in holders
+                if self._cancelled.is_set() or (has_changed_hands and is_needless()):
                     return False
                 holders.add(holder)
                 is_silent = time.monotonic() > seen_at + _SILENT_SECONDS
@@ -81,7 +81,7 @@ class Lease:
                 if (content is None or is_lapsed) and self._claim(content, is_lapsed):
                     break
                 on_wait()
-                self._is_over.wait(self._poll_seconds)
+                self._cancelled.wait(self._poll_seconds)
         return True
 
     def keep(self) -> None:
@@ -91,7 +91,7 @@ class Lease:
             self._heartbeat.start()
 
     def cancel(self) -> None:
-        self._is_over.set()
+        self._cancelled.set()
 
     def close(self) -> None:
         """Releases the lease. In a forked child it does nothing."""
@@ -112,7 +112,7 @@ class Lease:
         """Tries to take the lease. `earlier` is the content that was last read from its file.
 
         On a disk a free lease is taken by exclusive creation. In a bucket, or when a lease has
-        expired, the file is overwritten and read back.
+        lapsed, the file is overwritten and read back.
         """
         began = time.monotonic()
         self._has_claimed = True
@@ -130,14 +130,15 @@ class Lease:
         except OSError:  # the file may be empty after a full disk, or belong to another user
             self._file.unlink()
             raise
-        # If several replicas have written the file at the same time, the last writer wins.
+        # If several replicas have written the file at the same time, the last writer wins. Theirs
+        # take about as long as our read and write did, so wait that long before reading it back.
         time.sleep(min(self._poll_seconds + time.monotonic() - began, _BEAT_SECONDS))
         content = self._read()
         # If the store still shows the old content, the state is unclear, so the lease is ours.
         return content == earlier or self._is_own(content)
 
     def _keep_beating(self) -> None:
-        while not self._is_over.wait(_BEAT_SECONDS):
+        while not self._cancelled.wait(_BEAT_SECONDS):
             with contextlib.suppress(OSError):
                 if self._is_own(self._read()):
                     self._file.write_bytes(self._next_content())

@@ -7,6 +7,7 @@ decides whose weights the run uses. `tracker` then knows the run's job.
 A Report describes what a replica has loaded. Its `holds` is NOTHING for a new model, CHECKPOINT or
 NAMED_FILE for the file of Mesh(checkpoint=) or Mesh(resume=), WEIGHTS if the script has loaded
 them, or UNUSABLE with a `problem`. Its `continues_job` is false for the mere base of a new job.
+A *fallback* is a checkpoint on a local disk, left by a write that has failed at the named path.
 
 A replica may have several ranks. `ranks.on_first(f)` calls f on its rank 0, and gives all ranks the
 result. `holders.on_first` does so among the ranks that hold the same weights, so that under FSDP2
@@ -130,10 +131,12 @@ class Loader:
 
     def saved_version(self, report: Report, tracker: VersionTracker) -> ModelVersion | None:
         """The version in the `checkpoint` file, if that file belongs to the run's job."""
-        is_own = report.holds == Holding.CHECKPOINT and not self.is_discarded
-        is_of_job = is_own and report.job == tracker.job.number
-        is_there = is_of_job and not self._has_read_fallback
-        return self._header.version if is_there and self._header else None
+        has_resumed = report.holds == Holding.CHECKPOINT and not self.is_discarded
+        is_of_job = has_resumed and report.job == tracker.job.number
+        # After a fallback was read, `_header` describes that and not the `checkpoint` file.
+        if is_of_job and self._header and not self._has_read_fallback:
+            return self._header.version
+        return None
 
     def _read_checkpoint(self) -> tuple[Start, Report] | None:
         """Loads the file of Mesh(checkpoint=). An unusable one is only noted in our report."""

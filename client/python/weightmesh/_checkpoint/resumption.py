@@ -88,9 +88,9 @@ class Resumption:
         self._options, self._weights = options, weights
         self._loader = Loader(options, weights, state, initial_model)
         self.has_paths = options.checkpoint is not None or options.resume is not None
-        # Cleared if the job turns out to be training already.
-        self._start_over_name = options.start_over
-        self._started_over = ""  # the start-over name that the founders have followed
+        # The name of the user's request. It is cleared if the job turns out to be training already.
+        self._requested_start_over = options.start_over
+        self._followed_start_over = ""  # the name under which the founders have started over
 
         # What this replica has loaded.
         self._loaded, self._report = Start(0), Report()
@@ -99,7 +99,8 @@ class Resumption:
         self._claim: Start | None = None  # None: `load` must read the disk
         # How many loaded steps do not count for this run. None: derive it from the run's name.
         self._outside_steps: int | None = None
-        self._needs_donor = False  # our weights may be another job's, so a peer must replace them
+        # This founder has yielded, and may hold another job's weights until a peer's replace them.
+        self._needs_peer_weights = False
         self.needs_run_job = False  # as a joiner, learn the run's job before claiming any steps
 
     # --- before an entry ---
@@ -114,8 +115,11 @@ class Resumption:
             self._claim = self._read()
             self._weights.take_loads()  # our own load must not count as one by the script
             self._weights.note_buffers()
-            self.needs_run_job = self._claim.step > 0 and self._report.holds != Holding.WEIGHTS
-            self.needs_run_job |= self._claim.step == _START_OVER_STEP or self._is_discounted()
+            # The steps of a file count only if it is of the run's job. A made-up step must not win
+            # against a run that is training. So both wait until `prepare_join` has seen the run.
+            claims_file_steps = self._claim.step > 0 and self._report.holds != Holding.WEIGHTS
+            claims_made_up_step = self._claim.step == _START_OVER_STEP or self._is_discounted()
+            self.needs_run_job = claims_file_steps or claims_made_up_step
         return self._claim
 
     def _is_discounted(self) -> bool:
@@ -132,7 +136,7 @@ class Resumption:
 
     def _read(self) -> Start:
         """Loads this replica's file, and returns what it claims at first."""
-        options, name = self._options, self._start_over_name
+        options, name = self._options, self._requested_start_over
         starts_over = bool(name) and not self._loader.has_started_over(name)
         self._loaded, self._report = self._loader.load(ignores_checkpoint=starts_over)
         if options.is_quantized and not options.keeps_own:
@@ -160,14 +164,14 @@ class Resumption:
 
     def plan_next(self, again: EnterAgain) -> None:
         """Chooses the step for a joiner's next entry. For founders `resolve_start` does that."""
-        if not again.args:
+        if not again.args:  # a founder's
             return
         counted, runs_request = again.args
         # The run is already training, so it is too late to start over.
         if self._claim is not None and self._claim.step == _START_OVER_STEP:
-            if runs_request != self._start_over_name and self._weights.ranks.rank == 0:
+            if runs_request != self._requested_start_over and self._weights.ranks.rank == 0:
                 _log.warning("this replica joins a run that trains, instead of starting over")
-            self._start_over_name = ""
+            self._requested_start_over = ""
             self._claim = None
         elif self._is_discounted():  # the quantized weights have won despite the discount
             self._claim = self._loaded
@@ -178,13 +182,16 @@ class Resumption:
         elif self._claim is not None:
             self._outside_steps = self._claim.step - counted
             self.needs_run_job = False
-            if not counted:
+            if not counted:  # none of our steps counts, so the run's weights replace ours
                 self._loader.discard()
 
     # --- after an entry ---
 
     def note_replaced(self) -> None:
-        """Records that entering the run has overwritten this replica's weights."""
+        """Records that entering the run has overwritten this replica's weights.
+
+        Quantized weights came from a framework and cannot be loaded again, so they are now lost.
+        """
         if self._is_discounted():
             self._report = self._report._replace(holds=Holding.NOTHING)
 
@@ -211,9 +218,9 @@ class Resumption:
             _set_job(tracker, own, new_job)
             return False
         if not entry.step:  # no founder has trained weights, so a new job begins
-            if self._needs_donor:
+            if self._needs_peer_weights:  # the founder to which we have yielded is gone
                 raise RuntimeError(_LOST_WEIGHTS)
-            tracker.take_job(Job(new_job, self._started_over), is_resumed=False)
+            tracker.take_job(Job(new_job, self._followed_start_over), is_resumed=False)
             return False
         try:
             reports = ranks.on_first(
@@ -225,6 +232,7 @@ class Resumption:
                 raise
             self._claim = None  # the weights may be another founder's by now
             raise EnterAgain from error
+        # Each founder asks the library with the same reports, and so gets the same choice.
         own_index = next((k for k, x in enumerate(reports) if x.replica == own.replica), None)
         if own_index is None:  # only the highest report was sent, and we agree with it
             own_index, reports = 1, [*reports, own]
@@ -259,31 +267,32 @@ class Resumption:
     def _report_entry(self, replica: Replica, step: int) -> Report:
         """Our report for the other founders, after an entry with `step`."""
         own = self._report._replace(
-            starts_over=self._start_over_name,
+            starts_over=self._requested_start_over,
             is_first=os.environ.get(FIRST_VARIABLE) == "1",
             replica=replica.options.replica_name.decode(),
             entered_step=step,
         )
-        # A new replica whose optimizer has trained enters with a pseudo step.
+        # We have claimed step 0, yet entered with more. That happens if the script has loaded
+        # trained weights without naming their step (_state/pretrained.py). They begin a new job.
         if step and self._claim == Start(0):
             own = own._replace(holds=Holding.WEIGHTS, step=step, continues_job=False)
         return own
 
     def _correct_claim(self, choice: Choice, reports: list[Report], yields: bool) -> None:
         """Sets what this founder claims at its next entry, so that the chosen weights win."""
-        if choice.verdict == Verdict.BEGIN:
+        if choice.verdict == Verdict.BEGIN:  # no founder has a usable trained model
             self._warn_of_beginning(reports)
             self._claim_nothing()
         elif yields:
             self._claim_nothing()
-            self._needs_donor = True
-        elif self._is_discounted():
+            self._needs_peer_weights = True
+        elif self._is_discounted():  # our quantized weights have won, so claim their true step
             self._claim = self._loaded
         elif self._report.path:  # our file is still needed, but the entry has overwritten the model
             self._claim = None
             self._outside_steps = 0
-            self._needs_donor = False
-        else:
+            self._needs_peer_weights = False
+        else:  # our weights are needed, but there is no file from which to load them again
             raise RuntimeError(_LOST_WEIGHTS)
 
     def _claim_nothing(self) -> None:
@@ -293,9 +302,9 @@ class Resumption:
 
     def _start_over(self, job: Job, yields: bool) -> None:
         """Prepares the next entry, with which the new `job` begins."""
-        self._started_over = job.start_over
+        self._followed_start_over = job.start_over
         self._outside_steps = 0
-        self._needs_donor = False
+        self._needs_peer_weights = False
         self._claim = Start(0) if yields else self._loaded
         step = self._claim.step
         holds = Holding.NOTHING if yields else Holding.WEIGHTS

@@ -112,7 +112,7 @@ class Saver:
         # The ranks that write one checkpoint together: all under FSDP2, else only this one.
         self.writers: Ranks = Ranks() if weights.shard is None else weights.ranks
         self._misnamed: _MisnamedFile | None = None  # the first such file
-        self._paths: set[str] = set()  # the paths saved up to that file's stop
+        self._paths_until_misnamed: set[str] = set()  # those saved up to that file's stop
         self._has_warned_misnamed = False
         name = replica.options.replica_name.decode()
         self._write_policy = WritePolicy(self._tracker, name, self.writers, self._find_header)
@@ -128,6 +128,7 @@ class Saver:
     def already_saved_at(self, path: LocationLike, stop: LoopEnd | None) -> bool:
         """Whether Mesh.save should leave `path` alone, because it holds the model of `stop`.
 
+        A *stop* is the step at which a loop over Mesh.until ends. `stop` describes the last one.
         After a resume or a join, a script may run again through loops that the run has finished,
         and save after each. That must not overwrite the file of an early stop with a later model.
         """
@@ -283,16 +284,18 @@ class Saver:
     def _warn_if_misnamed(self, path: str, stop: int, is_new_and_late: bool) -> None:
         """Warns once if files that are named after past stops receive the present model.
 
-        A missing file is written even at a past stop, because the script may read it back. That is
-        misleading only if each stop has its own file name, which shows at the next stop.
+        For example, a script saves "epoch-1.pt" after its first loop, but has resumed in epoch 5.
+        A missing file is written even then, because the script may read it back. That misleads only
+        if each stop has its own file name. `is_new_and_late` says that this call is such a write.
         """
         if self._has_warned_misnamed or self._weights.ranks.rank > 0:
             return
         if self._misnamed is None and is_new_and_late:
             self._misnamed = _MisnamedFile(stop, self._tracker.step, path)
+        # A new path at another stop shows that the script names its files after the stops.
         if self._misnamed is None or stop == self._misnamed.stop:
-            self._paths.add(path)
-        elif path not in self._paths:
+            self._paths_until_misnamed.add(path)
+        elif path not in self._paths_until_misnamed:
             self._has_warned_misnamed = True
             _log.warning(
                 "the loop up to step %d was over when this replica came, so the later model of "

@@ -187,6 +187,7 @@ class ShardFolder:
             return tensors.setdefault(about["name"], self._destination(about))
 
         def prepare() -> None:
+            """Fills the three containers above. `on_all` would send a result to all ranks."""
             with parsing(path):
                 entries.update(decode(manifest["outline"], {"tensor": make_tensor}))
                 outlined.extend(restore_entries(entries))
@@ -199,6 +200,7 @@ class ShardFolder:
         self._ranks.on_all(lambda: self._contents.check(path, *outlined))
         with parsing(path), _first_error():
             load(tensors, storage_reader=_DataReader(folder), process_group=self._group)
+        # Restore the types again, because only now do the tensors have their values.
         weights, checkpoint = restore_entries(entries)
         self._ranks.on_all(lambda: self._contents.load(path, weights, checkpoint))
         return checkpoint

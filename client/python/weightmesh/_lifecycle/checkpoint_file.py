@@ -66,14 +66,14 @@ class CheckpointFile:
         progress = saver.progress()
         # What the file holds once the running write has succeeded. None: it is outdated.
         self._saved = progress if progress.step == (saved.step if saved else 0) else None
-        # Set if the file holds a global average. If no step follows, that is the final model
-        # already.
-        self._final = self._saved if saved and saved.is_agreed else None
-        self._known_step = progress.step  # of the last write, by any replica
+        # The progress at the start, if the file held a global average then. As long as no step
+        # follows, that file has the final model already.
+        self._resumed_average = self._saved if saved and saved.is_agreed else None
+        self._last_written_step = progress.step  # of the last write, by any replica
         self._lacks_local_steps = False  # that write stored the global model, not our weights
         self._shapes = _shapes_of(weights.model)
         self._has_warned_of_stall = False
-        self.election: Election | None = None
+        self.election: Election | None = None  # chooses the writer while a periodic write is due
         self._writes.saved = saved and Saved(saved.step, full_name(options.path))
 
     def is_behind(self) -> bool:
@@ -84,7 +84,7 @@ class CheckpointFile:
     def mark_saved(self) -> None:
         self._saved = self._saver.progress()
         self._lacks_local_steps = False
-        self._known_step = self._saved.step
+        self._last_written_step = self._saved.step
 
     def mark_outdated(self) -> None:
         self._saved = None
@@ -122,8 +122,9 @@ class CheckpointFile:
         """
         self.mark_saved()
         stops = plan.sequel == Sequel.STOP
-        # The job has resumed from its final average, and has not trained since.
-        has_final_model = self._final == self._saver.progress()._replace(is_agreed=False)
+        # The job has resumed from its final average, and has not trained since. The average that
+        # has just run does not count as progress.
+        has_final_model = self._resumed_average == self._saver.progress()._replace(is_agreed=False)
         if stops or not has_final_model:
             path, frozen = self._options.path, self._options.frozen
             # If the write for a stop fails, the job goes on, so it needs no long retries.
@@ -164,7 +165,7 @@ class CheckpointFile:
         def poll() -> tuple[bool, Header | None, float]:
             if self.election is None:
                 self.election = self._saver.elect(
-                    path, self._known_step, self._options.every_seconds
+                    path, self._last_written_step, self._options.every_seconds
                 )
             return self.election.is_over, self.election.recent, self.election.write_seconds
 
@@ -176,8 +177,8 @@ class CheckpointFile:
         if recent is None:  # this replica has won
             return self._start(plan, in_step, election.lease if election else None)
         # Another replica has written the file, so report its result as ours.
-        self.mark_outdated()
-        self._known_step = step = recent.version.step
+        self.mark_outdated()  # that file lacks our own steps, so a last write is still needed
+        self._last_written_step = step = recent.version.step
         self._writes.note(
             Saved(step, full_name(path)), max(time.time() - recent.saved_at, 0), seconds
         )
@@ -194,6 +195,7 @@ class CheckpointFile:
             if won_lease is not None:
                 won_lease.close()
             self.wait()
+            # A write that only raises lets the Controller report the error like any other.
             save, has_copy = functools.partial(_raise, error), False
         # Before an exit the write also runs in the background, so that the replica can leave its
         # run meanwhile. Other last writes stay on this thread, where a second Ctrl-C can end them.

@@ -77,10 +77,11 @@ class Checkpointer(CheckpointHooks):
         self.file = CheckpointFile(options, saver, weights, self._controller, saved)
         self._process, self._thread = os.getpid(), threading.get_ident()
         # The progress when the last loop ended and saved. The next iteration clears it.
-        self._ended_with: Progress | None = None
-        self._depth = 0  # the nesting of `busy` blocks
+        self._progress_at_loop_end: Progress | None = None
+        self._busy_depth = 0  # the nesting of `busy` blocks
         self._steps_in_iteration = 0
-        # More training is expected, so signals stay deferred outside `busy`.
+        # More training is expected although no loop runs, as between two plain calls of Mesh.step.
+        # Signals then stay deferred outside `busy`, until the next boundary.
         self._awaits_step = False
         self._is_closed = False
         _checkpointers.add(self)
@@ -90,14 +91,15 @@ class Checkpointer(CheckpointHooks):
     @contextlib.contextmanager
     def busy(self) -> Iterator[None]:
         """Surrounds each loop and each call of the Mesh. Signals are deferred within it."""
-        self._depth += 1
-        if self._depth == 1 and self._is_open():
+        self._busy_depth += 1
+        if self._busy_depth == 1 and self._is_open():
             signals.hold(self)
         try:
             yield
         finally:
-            self._depth -= 1
-            if self._is_open() and not (self._depth or self._awaits_step or sys.is_finalizing()):
+            self._busy_depth -= 1
+            is_training = self._busy_depth or self._awaits_step
+            if self._is_open() and not is_training and not sys.is_finalizing():
                 self._become_idle()
 
     def before_iteration(self) -> None:
@@ -105,15 +107,15 @@ class Checkpointer(CheckpointHooks):
         self._steps_in_iteration = 0
         self._awaits_step = False
         # The script may have stepped a scheduler since the last loop saved.
-        is_outdated = self._ended_with not in (None, self._saver.progress())
-        self._ended_with = None
+        is_outdated = self._progress_at_loop_end not in (None, self._saver.progress())
+        self._progress_at_loop_end = None
         self._handle_boundary(Boundary.BETWEEN_STEPS, is_outdated)
 
     def after_step(self, in_loop: bool) -> None:
         """Saves or exits right after Mesh.step, unless the loop's next iteration will do that."""
         self._steps_in_iteration += 1
         self._awaits_step = not in_loop
-        self._ended_with = None
+        self._progress_at_loop_end = None
         # Ctrl-C must raise here, inside the loop's body, where the script can catch it. With
         # several ranks, that is possible only after they have agreed on it.
         is_interrupted = self._weights.ranks.count == 1 and signals.is_interrupted()
@@ -135,7 +137,7 @@ class Checkpointer(CheckpointHooks):
     def at_end(self, is_sure: bool) -> None:
         """A loop has ended that may be the last. `is_sure`: the script gave the run's length."""
         self._handle_boundary(Boundary.RUN_END)
-        self._ended_with = self._saver.progress()
+        self._progress_at_loop_end = self._saver.progress()
         # The script may be about to step an epoch scheduler, and a resume needs that result.
         self._awaits_step = not is_sure and self._saver.has_epoch_schedule()
 
@@ -165,7 +167,8 @@ class Checkpointer(CheckpointHooks):
         # `handled_signal` is set if the script's own handler has run, and chose not to exit.
         if signal_number and error is None and not self._controller.handled_signal:
             raise SystemExit(128 + signal_number)
-        if signal_number and not has_failed:  # the script may have more to save before it exits
+        # Otherwise the script goes on, as it may have more to save. Only its exit code is set.
+        if signal_number and not has_failed:
             force_exit_code(128 + signal_number)
         if self.writes.error is not None and error is None:
             raise self.writes.error
@@ -181,7 +184,8 @@ class Checkpointer(CheckpointHooks):
     # --- the protocol signals.Holder, for an object that defers signals until it has saved ---
 
     def is_busy(self) -> bool:
-        return bool(self._depth or self._awaits_step) or self._weights.shard is not None
+        """A sharded model is always busy, because one rank cannot save in its signal handler."""
+        return bool(self._busy_depth or self._awaits_step) or self._weights.shard is not None
 
     def write_unsaved_steps(self) -> None:
         self.file.write_unsaved_steps()
@@ -248,9 +252,10 @@ class Checkpointer(CheckpointHooks):
 
         After a failure it writes only if a signal was the cause, because the model may be corrupt.
         """
-        self._depth += 1
+        self._busy_depth += 1  # for good, so that no signal handler starts a second write
         is_unfinished = self.file.is_behind() or self._awaits_step
-        if not has_failed or (signals.is_signalled() and self._weights.shard is None):
+        can_save_alone = self._weights.shard is None  # after a signal other ranks may be anywhere
+        if not has_failed or (signals.is_signalled() and can_save_alone):
             self.write_unsaved_steps()
         self.file.wait()
         # A signal that comes after a finished training does not change the exit code.
@@ -270,6 +275,7 @@ class Checkpointer(CheckpointHooks):
         """Control returns to the script outside any loop, so a deferred signal can take effect."""
         controller = self._controller
         if signals.is_signalled() and self.file.is_behind():
+            # Remembers the signal for the exit code, which `_finish` chooses.
             controller.handled_signal = signals.received()
             if self._weights.shard is None:
                 with signals.interrupt.saving():
@@ -279,6 +285,8 @@ class Checkpointer(CheckpointHooks):
         if not is_needed or not is_main_thread():  # another thread may never poll for signals again
             signals.release(self)
         if signals.is_interrupted() and isinstance(sys.exc_info()[1], GeneratorExit):
-            signals.interrupt.hurry()  # Python ignores exceptions while closing a generator
+            # The script has left a loop early, and Python ignores exceptions while it closes the
+            # generator. So Ctrl-C is delivered a moment later.
+            signals.interrupt.hurry()
         else:
             signals.act_if_idle()

@@ -110,13 +110,12 @@ class Controller:
         ticket, stops = self._operator.poll_request()  # the ticket identifies the open request
         is_final = plan.averages and plan.write == WriteKind.LAST and plan.sequel != Sequel.RESTART
         if is_final or plan.sequel == Sequel.STOP:
-            answered = None  # whichever request is open when the write ends
+            answered_ticket = None  # whichever request is open when the write ends
         elif stops:
-            # No ticket, so that the stop stays open.
-            answered = 0
+            answered_ticket = 0  # no request, so that the stop stays open
         else:
-            answered = ticket
-        self.writes.start(save, answered, in_background)
+            answered_ticket = ticket
+        self.writes.start(save, answered_ticket, in_background)
 
     def conclude(
         self,

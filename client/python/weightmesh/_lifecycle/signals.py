@@ -91,14 +91,15 @@ class HeldSignals:
         self.interrupt = Interrupt()
         self._holders: set[Holder] = set()
         self._lock = threading.RLock()
-        self._number = 0  # the last signal received, other than Ctrl-C; 0: none
-        # By deferred signal: the script's handler that is still to run.
-        self._held: dict[int, _Handler] = {}
-        self._on_interrupt: _Handler = None  # the script's handler for Ctrl-C
+        self._last_signal = 0  # the last signal received, other than Ctrl-C; 0: none
+        # By deferred signal: the script's handler that is still to run. A value that is not
+        # callable means that the script has none.
+        self._deferred: dict[int, _Handler] = {}
+        self._script_on_interrupt: _Handler = None  # the script's handler for Ctrl-C
         self._running_handlers: set[int] = set()  # signals whose script handler is running now
         self._pipes: dict[int, tuple[int, int]] = {}  # by signal: see `_catch`
         # A memory file that tells the launcher to delay SIGKILL, because a checkpoint is due.
-        self._mark: int | None = None
+        self._mark_file: int | None = None
         self._is_acting = False  # `act_if_idle` is saving, and a signal must not re-enter it
         os.register_at_fork(after_in_child=self._after_fork)
 
@@ -112,7 +113,7 @@ class HeldSignals:
                 atexit.unregister(self._at_exit)
                 atexit.register(self._at_exit)
                 with contextlib.suppress(AttributeError, OSError):  # an old C library or kernel
-                    self._mark = os.memfd_create(CHECKPOINT_MARK)
+                    self._mark_file = os.memfd_create(CHECKPOINT_MARK)
             self._holders.add(holder)
             for number in numbers:
                 self._catch(number)
@@ -137,14 +138,17 @@ class HeldSignals:
             self._restore()
 
     def received(self) -> int:
-        """The number of the deferred signal, other than Ctrl-C; 0 if there is none."""
+        """The number of the deferred signal, other than Ctrl-C; 0 if there is none.
+
+        It first collects the signals that `_catch` has routed into pipes.
+        """
         with self._lock:
             for number, (reader, _) in self._pipes.items():
                 with contextlib.suppress(BlockingIOError):
                     os.read(reader, _PIPE_BYTES)
-                    self._number = number
-                    self._held[number] = None
-        return self._number
+                    self._last_signal = number
+                    self._deferred[number] = None
+        return self._last_signal
 
     def is_interrupted(self) -> bool:
         """Whether Ctrl-C is deferred, and the caller is the main thread, which must handle it."""
@@ -160,12 +164,12 @@ class HeldSignals:
 
     def has_deferred_handler(self) -> bool:
         """Whether `run_script_handlers` would run a handler."""
-        return is_main_thread() and any(map(callable, tuple(self._held.values())))
+        return is_main_thread() and any(map(callable, tuple(self._deferred.values())))
 
     def run_script_handlers(self) -> None:
         """Runs the script's handlers for the deferred signals, if this is the main thread."""
-        while self._held and is_main_thread():
-            number, handler = self._held.popitem()
+        while self._deferred and is_main_thread():
+            number, handler = self._deferred.popitem()
             try:
                 self._call_handler(number, handler)
             except SystemExit as end:  # 0 would say that the job is complete
@@ -178,9 +182,9 @@ class HeldSignals:
         """
         if self.is_interrupted():
             self.interrupt.end(has_cut_step)
-            if not callable(self._on_interrupt):
+            if not callable(self._script_on_interrupt):
                 _die_of(signal.SIGINT)
-            self._call_handler(signal.SIGINT, self._on_interrupt)
+            self._call_handler(signal.SIGINT, self._script_on_interrupt)
 
     def act_if_idle(self) -> None:
         """If no holder is training, saves and then lets the deferred signals take effect.
@@ -188,7 +192,7 @@ class HeldSignals:
         SIGUSR1 is only an advance warning, so it does not end the process here. It waits for the
         next step, and if none follows, the job is complete anyway.
         """
-        if not (self._held or self.interrupt.is_pending) or self._is_acting:
+        if not (self._deferred or self.interrupt.is_pending) or self._is_acting:
             return
         holders = tuple(self._holders)
         if any(each.is_busy() for each in holders):
@@ -196,8 +200,8 @@ class HeldSignals:
         if not is_main_thread():
             # Handlers run only on the main thread, so send the signals again once nothing is held.
             if not holders:
-                for number in tuple(self._held):
-                    del self._held[number]
+                for number in tuple(self._deferred):
+                    del self._deferred[number]
                     os.kill(os.getpid(), number)
             return
         self._is_acting = True
@@ -209,7 +213,7 @@ class HeldSignals:
             self._is_acting = False
         # Without a handler of the script, the default action ends the process.
         for number in signal.SIGTERM, signal.SIGHUP:
-            if number in self._held and not callable(self._held[number]):
+            if number in self._deferred and not callable(self._deferred[number]):
                 _die_of(number)
         self.run_script_handlers()
         self.pass_interrupt_on()
@@ -222,8 +226,9 @@ class HeldSignals:
         elif number == signal.SIGINT:
             self._handle_interrupt(frame, replaced)
         else:
-            self._number, self._held[number] = number, replaced
-            # The signal may have killed a data loader's workers. PyTorch would raise that anywhere.
+            self._last_signal, self._deferred[number] = number, replaced
+            # The signal may have killed a data loader's workers. PyTorch's SIGCHLD handler would
+            # then raise at any line, also within the checkpoint's write, so it is turned off.
             owner = getattr(signal.getsignal(signal.SIGCHLD), "__module__", None) or ""
             if self._holders and owner.startswith("torch"):
                 signal.signal(signal.SIGCHLD, _do_nothing)
@@ -231,11 +236,12 @@ class HeldSignals:
 
     def _handle_interrupt(self, frame: FrameType | None, replaced: _Handler) -> None:
         """Defers Ctrl-C, unless it is the second one or the step has taken too long."""
-        interrupt, self._on_interrupt = self.interrupt, replaced
+        interrupt, self._script_on_interrupt = self.interrupt, replaced
         is_second = interrupt.note_signal()
         if is_second:
             self.pass_interrupt_on()
-            # If the script's handler has returned, it gets the second Ctrl-C, as it may count.
+            # That has delivered the first Ctrl-C. If the script's handler has returned, it gets the
+            # second one too, because it may count them.
             self._call_handler(signal.SIGINT, replaced)
         elif interrupt.is_pending and not interrupt.is_saving:
             self.act_if_idle()
@@ -255,7 +261,7 @@ class HeldSignals:
         """Gives the signals back to the script's handlers, if no holder is left."""
         if self._holders:
             return
-        self._number = 0
+        self._last_signal = 0
         if not is_main_thread():  # no other thread may install handlers
             return
         for number in _NUMBERS:
@@ -285,14 +291,14 @@ class HeldSignals:
             faulthandler.unregister(number)
             for end in ends:
                 os.close(end)
-        if self._mark is not None:
-            os.close(self._mark)
-            self._mark = None
+        if self._mark_file is not None:
+            os.close(self._mark_file)
+            self._mark_file = None
 
     def _after_fork(self) -> None:
         """Resets this in a data loader's worker, which must die of SIGTERM but not of SIGUSR1."""
         was_caught = isinstance(signal.getsignal(signal.SIGUSR1), _Catcher) or bool(self._pipes)
-        self._lock, self._holders, self._held = threading.RLock(), set(), {}
+        self._lock, self._holders, self._deferred = threading.RLock(), set(), {}
         self.interrupt = Interrupt()
         self._close_files()
         self._restore()
