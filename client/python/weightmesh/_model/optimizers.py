@@ -65,23 +65,24 @@ class Optimizers:
         self._by_id: weakref.WeakValueDictionary[int, TrackedOptimizer] = (
             weakref.WeakValueDictionary()
         )
-        # Optimizers that are known to be of other models, keyed by id and number of groups.
-        self._others: weakref.WeakValueDictionary[tuple[int, int], torch.optim.Optimizer] = (
-            weakref.WeakValueDictionary()
-        )
+        # The key is the id and the number of groups, because a new group may add our parameters.
+        self._of_other_models: weakref.WeakValueDictionary[
+            tuple[int, int], torch.optim.Optimizer
+        ] = weakref.WeakValueDictionary()
         self.idle_steps = 0  # since the last one in which an optimizer has shown an update
-        self._search_after = _IDLE_STEPS_MIN
+        self._idle_steps_until_search = _IDLE_STEPS_MIN
         # All optimizers that the last search found, also those of other models.
         self._of_process: list[weakref.ref[torch.optim.Optimizer]] = []
-        self._searches_copies = not has_masters
+        self._searches_copies = not has_masters  # until a copy of the weights has been found
         self.masters = MasterSearch()
         self.state_parts: Mapping[StateKey, Stateful] = {}  # the objects in Mesh's `state`
         self._master_ids: set[int] = set()
         self.are_several = False  # there are optimizers with different parameters
+        # The state of `_detect_alternation`:
         self._versions: dict[TrackedOptimizer, int] = {}  # of their parameters, in the last step
         # Those that updated in the last step. None once the warning has been logged.
         self._updaters: set[TrackedOptimizer] | None = set()
-        self._past_updaters: set[TrackedOptimizer] = set()
+        self._past_updaters: set[TrackedOptimizer] = set()  # those that updated in any step so far
 
     def watch(self, step: int) -> None:
         """Updates all observations. Call it in each Mesh.step, with `step` counted from 1."""
@@ -90,8 +91,11 @@ class Optimizers:
             # From now on a global step hook calls `note_call`.
             step_calls.listeners[id(self)] = self
         self._note_updates()
-        if self._search_after <= self.idle_steps < step:  # a new one may be stepping without hooks
-            self._search_after = _IDLE_STEPS_MIN if self._search() else 2 * self.idle_steps
+        # If updates were seen and have then ceased, a new optimizer may be stepping without hooks.
+        has_ever_updated = self.idle_steps < step
+        if has_ever_updated and self.idle_steps >= self._idle_steps_until_search:
+            has_found = self._search()
+            self._idle_steps_until_search = _IDLE_STEPS_MIN if has_found else 2 * self.idle_steps
         if self._searches_copies and self.masters.found is None:
             self._find_weight_copies(_alive(x for x in self.tracked if x.steps in _COPY_STEPS))
         self.are_several = len({each.ids for each in self.tracked}) > 1
@@ -103,8 +107,8 @@ class Optimizers:
         """The listener for step_calls.py: some optimizer of this process has stepped."""
         if not self._is_tracked(optimizer):
             key = id(optimizer), len(vars(optimizer).get("param_groups", ()))
-            if key in self._others or not self._own([optimizer]):
-                self._others[key] = optimizer
+            if key in self._of_other_models or not self._own([optimizer]):
+                self._of_other_models[key] = optimizer
                 return
             self._track(optimizer)
         self._by_id[id(optimizer)].note_call(is_wrapper)
@@ -112,7 +116,7 @@ class Optimizers:
     def note_masters(self, masters: Iterable[torch.Tensor | None]) -> None:
         """Registers master weights, which an optimizer may hold in place of the parameters."""
         self._master_ids = {id(each) for each in masters if each is not None}
-        self._others.clear()
+        self._of_other_models.clear()
 
     def release(self) -> None:
         step_calls.listeners.pop(id(self), None)
@@ -229,7 +233,8 @@ class Optimizers:
         # A switch to a new optimizer for good is fine. Only the return of an earlier one counts.
         comes_back = not self._past_updaters.isdisjoint(self._updaters)
         self._past_updaters = {each for each in self._past_updaters | self._updaters if each in now}
-        if updated_before and comes_back and updated_before.isdisjoint(self._updaters):
+        has_switched = bool(updated_before) and updated_before.isdisjoint(self._updaters)
+        if has_switched and comes_back:
             self._updaters = None
             _log.warning(
                 "mesh.step() follows each of several optimizers. Each call counts as a step, and "

@@ -91,6 +91,8 @@ class TrackedOptimizer:
         """
         found = []
         for group, options in self._read_groups(renews_ids=True):  # a parameter may be replaced
+            # The sums cost a GPU sync, so they are read only if a decay may have gone unseen. If
+            # they have changed since the last call, each unobserved step counts as an update.
             is_unobserved = unobserved_steps and self._factors(options)
             before = group.sums
             group.sums = self._sums(options) if is_unobserved else None

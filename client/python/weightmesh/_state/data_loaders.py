@@ -66,8 +66,9 @@ class DataLoaders:
         self._lock: FolderLock | UrlLock | None = None
         self._owns_file = True  # the loaders in the checkpoint are ours to continue
         self._rank_count = 1  # the number of processes that form this replica
-        self._before_shared_load: dict[StateKey, object] = {}  # states; see `before_join`
-        self._initial: dict[StateKey, object] = {}  # the states before any file was loaded
+        # Two sets of states by which a load can be undone. `note_step` drops both.
+        self._before_shared_load: dict[StateKey, object] = {}  # `before_join` restores these
+        self._initial: dict[StateKey, object] = {}  # before any load; for `restore_initial`
 
     def claim(self, lock: FolderLock | UrlLock, ranks: Ranks) -> None:
         """Decides whether this replica continues the loaders that a checkpoint has stored.

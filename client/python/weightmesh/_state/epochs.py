@@ -61,19 +61,21 @@ class EpochSchedules:
             if all(hasattr(part, attribute) for attribute in needed)
         }
         self._schedules = schedules  # leaves out those like ReduceLROnPlateau
-        self._followers: list[StateKey] = []  # whose `last_epoch` was equal to the present epoch
+        # *Followers* are taken to step once in each epoch of Mesh.epochs, because their
+        # `last_epoch` was equal to the number of the present epoch when that began.
+        self._followers: list[StateKey] = []
         # For undoing repeated steps:
         self._loaded: dict[StateKey, _Snapshot] = {}  # as loaded; kept until a loop trains
         self._is_resumed = False  # they were loaded from a file, not from a peer
-        # How often each has stepped at past stops.
-        self._repeated: dict[StateKey, int] | None = None
+        # How often each has stepped at past stops. None until the script has come to such a stop.
+        self._repeats: dict[StateKey, int] | None = None
         self._has_earlier_stop = False  # one of those stops lies before the present step
         self._expected: dict[StateKey, int] = {}  # `last_epoch` after our last correction
         self._warned: set[StateKey] = set()
         # For a run that has gone back:
-        self._passed = 0  # the last stop for which the schedulers have stepped
-        self._moved: list[StateKey] = []  # in the loaded state: the schedulers that step at stops
-        self._held: dict[StateKey, _Snapshot] = {}  # kept until the run is at `_passed` again
+        self._passed_stop = 0  # the last stop for which the schedulers have stepped
+        self._stepped_at_stops: list[StateKey] = []  # according to the loaded state
+        self._held: dict[StateKey, _Snapshot] = {}  # until the run is at `_passed_stop` again
 
     def counts(self) -> tuple[int, ...]:
         """The `last_epoch` of each scheduler."""
@@ -94,8 +96,8 @@ class EpochSchedules:
         dump: dict[str, object] = {}
         if followers := self.followers():
             dump["epochs"] = followers
-        if self._passed and moved:
-            dump["passed"] = [self._passed, moved]
+        if self._passed_stop and moved:
+            dump["passed"] = [self._passed_stop, moved]
         return dump
 
     def note_load(
@@ -103,7 +105,7 @@ class EpochSchedules:
     ) -> None:
         """The parts with these `names` have loaded state, which came with this `dump`."""
         self._loaded = {name: self._snapshot(name) for name in self._all if name in names}
-        self._passed, self._moved = dump.get("passed", (0, []))
+        self._passed_stop, self._stepped_at_stops = dump.get("passed", (0, []))
         self._held = {}
         followers = dump.get("epochs", [])
         self._followers = [
@@ -113,7 +115,7 @@ class EpochSchedules:
             self._schedules[name].moves = min(self._schedules[name].moves, -1)
         if not is_from_peer:
             self._is_resumed = True
-        self._repeated = None
+        self._repeats = None
 
     def begin_epoch(self, epoch: int) -> None:
         """Mesh.epochs begins `epoch`. Moves the per-epoch schedulers there if they were loaded."""
@@ -131,14 +133,15 @@ class EpochSchedules:
     def begin_loop(self, step: int, last_stop: int) -> None:
         """A loop is about to train from `step`. The script has done the work after `last_stop`."""
         self.undo_repeats()
-        if step < self._passed and self._loaded:  # the loaded schedulers are ahead of the run
-            self._held = {name: self._snapshot(name) for name in self._moved if name in self._all}
-        self._passed = max(self._passed, last_stop)
+        if step < self._passed_stop and self._loaded:  # the loaded schedulers are ahead of the run
+            ahead = [name for name in self._stepped_at_stops if name in self._all]
+            self._held = {name: self._snapshot(name) for name in ahead}
+        self._passed_stop = max(self._passed_stop, last_stop)
         self.forget_load()
 
     def note_step(self, step: int) -> None:
         """Mesh.step is called at `step`. Releases the held states once the run has caught up."""
-        if step >= self._passed:
+        if step >= self._passed_stop:
             self._held = {}
 
     def note_past_stop(self, is_present_step: bool) -> None:
@@ -149,24 +152,27 @@ class EpochSchedules:
         if not is_present_step:
             self._has_earlier_stop = True
         # After a join exactly at the stop, the script's next scheduler step is a real one.
-        if self._repeated is None and (self._is_resumed or not is_present_step):
+        next_step_is_real = is_present_step and not self._is_resumed
+        if self._repeats is None and not next_step_is_real:
             self._loaded = {name: self._snapshot(name) for name in self._loaded}
             self._expected = {name: each.last_epoch for name, each in self._loaded.items()}
-            self._repeated = dict.fromkeys(self._loaded, 0)
+            self._repeats = dict.fromkeys(self._loaded, 0)
 
     def undo_repeats(self) -> None:
         """Undoes the scheduler steps at past stops that the loaded state already contains."""
         self._restore_held()
         targets = {}  # the `last_epoch` that each scheduler should have
-        repeated = self._repeated or {}
+        repeated = self._repeats or {}
         for name in repeated:
             # `moves` is how often the script has stepped the scheduler since the last call.
             if moves := self._all[name].last_epoch - self._expected[name]:
                 repeated[name] += moves
                 loaded = self._loaded[name].last_epoch
-                # If the script begins right at the present stop, it may have saved before it
-                # stepped the scheduler. That step is then no repetition.
-                if self._has_earlier_stop or repeated[name] >= loaded:
+                # A script that runs through its past stops again steps once at each. It needs no
+                # more than that, and no less than the loaded count. But a script that begins right
+                # at the present stop may have saved before it stepped, and that step is a real one.
+                replays_past_stops = self._has_earlier_stop or repeated[name] >= loaded
+                if replays_past_stops:
                     targets[name] = max(loaded, repeated[name])
         wrong = [name for name, count in targets.items() if self._all[name].last_epoch > count]
         if wrong:
@@ -183,7 +189,7 @@ class EpochSchedules:
     def forget_load(self) -> None:
         """Training has resumed, so later scheduler steps are real ones."""
         self._loaded = {}
-        self._repeated = None
+        self._repeats = None
         self._is_resumed = False
 
     def _counts_steps(self, name: StateKey) -> bool:

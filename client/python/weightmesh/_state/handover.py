@@ -79,7 +79,7 @@ class Handover:
         self._state = state
         self._fetched: Packed | None = None  # what a join's transfer has received
         self._needs_transfer = False  # the blob is not enough for this join
-        self._fetch_error: Exception | None = None
+        self._fetch_error: Exception | None = None  # from `_end_fetch` until the next attempt
         self.has_set_weights = False  # `start` has replaced the weights that the library gave
         self._blob_tries = Tries(RetryReason.NO_BLOB)  # counts the joins that found no blob
         # Frozen parameters have changed during a transfer, as those of an EMA teacher do. From then
@@ -229,7 +229,7 @@ class Handover:
         may_differ: bool,
         course: dict[str, Any] | None,
         pretrained: Pretrained | None = None,
-    ) -> Any:
+    ) -> dict[str, Any] | None:
         """Equalizes the state of the replicas that start a run. All have the weights of `step`.
 
         This replica has entered with `own_step`, and with `course`, the saved state of its sync
@@ -244,6 +244,7 @@ class Handover:
             offer = self._pretrained_offer(pretrained)
         else:
             offer = _StartOffer(priority=own_step, weights={}, course=course)
+        # At step 0 nothing has been trained, so there is no optimizer state or schedule to send.
         has_values_to_exchange = self._weights.has_unmixed or step
         if replicas < 2 or not has_values_to_exchange:
             self._weights.take(offer.weights, is_expected=True)
@@ -258,9 +259,10 @@ class Handover:
         is_behind = own_step < step
         received = self._copy(transfer_id, replicas, offer.priority, values, takes_state=is_behind)
         state = received.pop(STATE, None)
-        record = received.pop(_COURSE, offer.course)
+        winning_course: dict[str, Any] | None = received.pop(_COURSE, offer.course)
 
-        has_pretrained_winner = record and TAKEN in record
+        # `_pretrained_offer` sends its optimizer's step count in place of a schedule.
+        has_pretrained_winner = winning_course and TAKEN in winning_course
         if has_pretrained_winner:
             self._take_pretrained(received, offer.weights)
         self._weights.take(received, may_differ)
@@ -268,7 +270,7 @@ class Handover:
         if is_behind and not has_pretrained_winner:
             with self._weights.masters_follow():
                 self._state.restore(state or {}, is_from_peer=True)
-        return record
+        return winning_course
 
     def _pretrained_offer(self, pretrained: Pretrained) -> _StartOffer:
         """Ranks this replica by `pretrained.taken`, its optimizer's step count."""
@@ -283,7 +285,8 @@ class Handover:
 
     def _take_pretrained(self, received: dict[str, Any], offered: dict[str, Any]) -> None:
         """Loads the trained weights of a pretrained winner, and removes them from `received`."""
-        # What it has not sent is equal to our own offer. What neither has offered stays.
+        # A transfer leaves out the tensors that are equal, so for those our own `offered` ones are
+        # the winner's. A tensor that neither has offered has the right values already.
         mixed = self._weights.unmixed(with_mixed=True).keys() - self._weights.unmixed().keys()
         won = {name: received.pop(name, offered.get(name)) for name in mixed}
         won = {name: tensor for name, tensor in won.items() if tensor is not None}

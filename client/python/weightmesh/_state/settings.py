@@ -171,6 +171,7 @@ class _OptimizerSettings:
         """Refuses an edit that needs optimizer state which the checkpoint lacks."""
         for old, new in zip(old_initial.groups, new_initial.groups):
             for key in _NEED_TENSORS:
+                # A key that the old settings lack does not count as having been off.
                 is_turned_on = new.get(key) and not old.get(key, True)
                 if is_turned_on and (key, self.initial["kind"]) != ("momentum", "SGD"):
                     raise self._refusal(f"its {key} was {old[key]}, and is {new[key]} now")

@@ -169,8 +169,8 @@ class FrameworkReplica:
         self._model, self._callbacks = model, list(callbacks)
         self.ranks = ranks
         self._own_order = settings.own_order
-        # Whether this step's average succeeded; None: not tried.
-        self._has_averaged: bool | None = None
+        # None until this step has tried an average. `step` and `stop_run` reset it.
+        self._average_succeeded: bool | None = None
         self._averaged_at: int | None = None  # the step of the last average, until the next sync
         self._has_requested_stop = False  # with several ranks, mesh.should_stop lags behind
         self.stopped_at: int | None = None  # the step at which other replicas stopped the run
@@ -184,7 +184,7 @@ class FrameworkReplica:
     @property
     def has_averaged(self) -> bool:
         """Whether all replicas have this model: no step has followed a successful average."""
-        return bool(self._has_averaged)
+        return bool(self._average_succeeded)
 
     @property
     def version(self) -> ModelVersion:
@@ -229,12 +229,12 @@ class FrameworkReplica:
         for _ in self._until(max(stop, self.mesh.steps + 1)):
             done = self.mesh.step(loss)
             break
-        self._has_averaged = None
+        self._average_succeeded = None
         # `rejoined` says that the run's weights have replaced ours.
         has_exchanged = done.round != 0 or done.rejoined  # round 0 is a step without a sync
         self._note_stop(was_stopping, has_exchanged)
         # A replica hears of the others' average one step early, so that it can first reach their
-        # step.
+        # step. So it joins them in the step after that news, or at once if it is at its `stop`.
         if self.mesh.consensus_is_due and (was_due or self.mesh.steps >= stop):
             self.average()
         self.stop_handler.decide()  # last, because that average may have been for a stop
@@ -247,23 +247,23 @@ class FrameworkReplica:
 
     def average(self) -> None:
         """Does a global average, at most once per step."""
-        if self._has_averaged is None:
+        if self._average_succeeded is None:
             # Warns about callbacks that keep a copy of the weights, such as an EMA.
             self._callbacks = warn_of_copies(self._callbacks, self._model)
             was_stopping = self.mesh.should_stop
             # Finish an empty loop first. Then an average that the others have already completed
             # returns at once instead of waiting.
             next(self._until(self.mesh.steps), None)
-            self._has_averaged = self.mesh.consensus()
+            self._average_succeeded = self.mesh.consensus()
             self._note_stop(was_stopping, has_exchanged=True)
-            self._averaged_at = self.mesh.steps if self._has_averaged else None
+            self._averaged_at = self.mesh.steps if self._average_succeeded else None
 
     def stop_run(self) -> None:
         """Asks all replicas to stop early. The next `average` delivers the request."""
         if not self.mesh.should_stop and not self._has_requested_stop:
             self.mesh.request_stop()
             self._has_requested_stop = True
-            self._has_averaged = None
+            self._average_succeeded = None  # allows a second average in this step
 
     def take_best(self, score: float | None) -> float | None:
         """Gives all replicas the best model. Each calls it with its own best one loaded.
@@ -282,8 +282,10 @@ class FrameworkReplica:
     def _note_stop(self, was_stopping: bool, has_exchanged: bool) -> None:
         """Sets `stopped_at` when we learn that other replicas have stopped early.
 
-        A joiner has seen fewer evaluations, so its own early stopping triggers later. It trains on
-        until a sync shows that the others stopped right after the last average.
+        A replica that has joined late has seen fewer evaluations, so its own early stopping
+        triggers later. It trains on until a sync shows that the others have stopped. If that is the
+        first sync since an average, they stopped at the step of that average. Otherwise their step
+        is unknown, and `stopped_at` stays None.
         """
         if self.mesh.should_stop and not was_stopping and not self._has_requested_stop:
             self.stopped_at = self._averaged_at

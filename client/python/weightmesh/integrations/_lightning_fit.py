@@ -203,14 +203,17 @@ class Fit:
         return self._progress.is_complete_at(self._replica.steps) or self.mesh.should_stop
 
     def _next_stop(self, now: Position) -> int:
-        """The next step at which Lightning validates, saves or ends an epoch. It is not skipped."""
+        """The next step at which Lightning validates, saves or ends an epoch.
+
+        A slow replica may skip steps to keep up with the run, but never this one.
+        """
         save_intervals = [each._every_n_train_steps for each in self._checkpoints.savers]
         return next_stop(self._trainer, now, save_intervals)
 
     def _needs_average(self) -> bool:
         """Whether Lightning validates or saves right after this step, and so needs an average."""
         trainer, now = self._trainer, self._progress.position_at(self._replica.steps)
-        if now.batch == 0:
+        if now.batch == 0:  # this epoch has had no step yet
             return False
         if now.batch >= trainer.num_training_batches and self._averages_after_epoch(now.epoch):
             return True

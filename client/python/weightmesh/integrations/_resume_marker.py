@@ -59,13 +59,13 @@ class ResumeMarker:
         # Use an existing file, and prefer a fallback, which is written only after a failure.
         self._file = next(filter(os.path.exists, reversed(self._files)), self._file)
         self._ranks = ranks
-        self._writes = ranks.rank == 0 and "://" not in folder  # a URL gets no marker
+        self._keeps_file = ranks.rank == 0 and "://" not in folder  # a URL gets no marker
         shapes = [_describe(*each) for each in model.named_parameters()]
-        self._model = _digest(repr(shapes).encode())
-        self._at_start = self._read()  # the marker's content before this training
+        self._model_digest = _digest(repr(shapes).encode())
+        self._content_at_start = self._read()  # the marker's content before this training
         # The step and path of this replica's last checkpoint.
-        self._last: tuple[int, str] | None = None
-        self._rates: list[float] = []
+        self._last_checkpoint: tuple[int, str] | None = None
+        self._rates: list[float] = []  # the script's learning rates, which `rate_factors` records
         self._has_resumed = False
         self.is_active = False  # the training was interrupted, and has not finished anyway
 
@@ -80,10 +80,10 @@ class ResumeMarker:
 
         def act() -> bool:
             """Runs on rank 0. Returns whether the `given` checkpoint has been moved aside."""
-            if self._writes:
+            if self._keeps_file:
                 with FolderLock(folder, "saver").held():
                     self._move_aside(patterns, aside, request)
-                self._at_start = self._read()
+                self._content_at_start = self._read()
             if not isinstance(given, (str, os.PathLike)) or os.path.exists(given):
                 return False
             return (aside / os.path.relpath(given, folder)).exists()
@@ -105,24 +105,24 @@ class ResumeMarker:
         self._rates = [float(each) for each in rates]
         if not self._has_resumed:
             return []
-        old = self._ranks.on_first(lambda: self._at_start["rates"])
+        old = self._ranks.on_first(lambda: self._content_at_start["rates"])
         if old == self._rates or len(old) != len(rates):
             return []
         return [now / then if then else 1.0 for now, then in zip(self._rates, old)]
 
     def note_checkpoint(self, step: int, path: str) -> None:
         """Records a complete checkpoint, and updates the marker if there is one."""
-        self._last = step, path
+        self._last_checkpoint = step, path
         # An existing marker follows the checkpoints too, so that a resumed training that crashes
         # goes on from its latest one.
-        if self._writes and (self.is_active or self._file.exists()):
+        if self._keeps_file and (self.is_active or self._file.exists()):
             self._write(step, path)
 
     def activate(self) -> None:
         """The training is being interrupted, so write the marker now and after each checkpoint."""
         was_active, self.is_active = self.is_active, True
-        if self._last is not None and not was_active:
-            self.note_checkpoint(*self._last)
+        if self._last_checkpoint is not None and not was_active:
+            self.note_checkpoint(*self._last_checkpoint)
 
     def finish(self) -> None:
         """The training has returned. Removes the marker unless it was interrupted."""
@@ -131,7 +131,7 @@ class ResumeMarker:
             self._remove()
 
     def _remove(self) -> None:
-        if self._writes:
+        if self._keeps_file:
             for file in self._files:
                 with contextlib.suppress(OSError):
                     file.unlink()
@@ -162,7 +162,7 @@ class ResumeMarker:
     def _read(self) -> Any:
         """The marker's content, or None if it is missing or damaged."""
         with contextlib.suppress(OSError):
-            note = read_json(self._file) if self._writes else None
+            note = read_json(self._file) if self._keeps_file else None
             if isinstance(note, dict) and {"model", "rates", "checkpoints"} <= note.keys():
                 return note
         return None
@@ -173,7 +173,7 @@ class ResumeMarker:
 
     def _intact(self, note: dict[str, Any] | None) -> list[list[Any]]:
         """The entries of the marker `note` whose checkpoints are unchanged on disk."""
-        entries = note["checkpoints"] if note and note["model"] == self._model else []
+        entries = note["checkpoints"] if note and note["model"] == self._model_digest else []
         return [
             [step, path, stamp]
             for step, path, stamp in entries
@@ -182,13 +182,13 @@ class ResumeMarker:
 
     def _find(self, after_step: int) -> str | None:
         """Does `find` on rank 0. It warns if there is a marker that cannot be used."""
-        if self._at_start is None:
+        if self._content_at_start is None:
             return None
-        if intact := self._intact(self._at_start):
+        if intact := self._intact(self._content_at_start):
             step, path, _ = intact[0]
             _log.info("the training was stopped, and goes on from %s", without_url_secrets(path))
             return self._resolve(path) if step > after_step else None
-        is_other = self._at_start["model"] != self._model
+        is_other = self._content_at_start["model"] != self._model_digest
         _log.warning(
             "a training in %s was stopped, but this replica cannot go on from there: %s",
             self._folder,
@@ -199,7 +199,7 @@ class ResumeMarker:
     def _write(self, step: int, path: str) -> None:
         """Writes the marker, unless another replica has marked a later step."""
         stamp, note = _stamp(path), self._read()
-        has_changed = note != self._at_start  # a replica of this job has written it
+        has_changed = note != self._content_at_start  # a replica of this job has written it
         # The entries of an old marker that we have not resumed from belong to another training.
         entries = self._intact(note) if self._has_resumed or has_changed else []
         has_later_step = has_changed and entries and entries[0][0] > step
@@ -211,7 +211,7 @@ class ResumeMarker:
         # the next one is recorded here.
         older = [each for each in entries if each[1] != path]
         entries = [[step, path, stamp], *older[-1:]]
-        note = {"model": self._model, "rates": self._rates, "checkpoints": entries}
+        note = {"model": self._model_digest, "rates": self._rates, "checkpoints": entries}
         for file in self._files[self._files.index(self._file) :]:  # this one, then the fallbacks
             with contextlib.suppress(OSError):
                 file.parent.mkdir(parents=True, exist_ok=True)

@@ -54,7 +54,8 @@ class Training(transformers.TrainerCallback):
         # The sync schedule of local steps uses the loss of each step.
         self._needs_loss = settings.options.get("local_steps") is not None
         self._loss_sum: torch.Tensor | None = None  # the Trainer's sum of losses before the step
-        self._was_ending = False  # the Trainer was about to stop before the present evaluation
+        # The Trainer was about to stop before the present evaluation, so that is no early stop.
+        self._was_ending = False
         state = {"optimizer": trainer.optimizer, "scheduler": trainer.lr_scheduler}
         start = self._state.global_step, self._state.stateful_callbacks.get(RECORD)
         ranks, callbacks = world_ranks(self._args.world_size), trainer.callback_handler.callbacks
@@ -164,10 +165,11 @@ class Training(transformers.TrainerCallback):
 
     def on_epoch_end(self, *unused: object, **unused_too: object) -> None:
         control = self._trainer.control
-        is_wanted = control.should_epoch_stop or control.should_training_stop
-        has_run_out = self._progress.has_shifted_epochs and not is_wanted
-        if self._is_cut_short or has_run_out:
-            # This replica's time or data has run out in the middle of the run's epoch.
+        # After a jump of the step, the loader may run out in the middle of the run's epoch.
+        is_end_requested = control.should_epoch_stop or control.should_training_stop
+        has_data_run_out = self._progress.has_shifted_epochs and not is_end_requested
+        if self._is_cut_short or has_data_run_out:
+            # The run's epoch is not over, so the actions for the end of an epoch are not due.
             control.should_log = control.should_evaluate = control.should_save = False
         self._average_if_needed()
 
@@ -235,14 +237,16 @@ class Training(transformers.TrainerCallback):
     def _run_epoch(self, *, epoch: int, **arguments: Any) -> None:
         """Replaces the Trainer's method, because that fixes its number of epochs at the start.
 
-        A replica needs more epochs if its step has gone back, and none if the run has ended.
+        A replica's step goes back when it rejoins a run that is behind it. It then needs further
+        epochs, which this loop adds after the Trainer's last. If the run has ended it needs none.
         """
         trainer = self._trainer
         try:
             while not trainer.control.should_training_stop:
                 self._original_run_epoch(epoch=epoch, **arguments)
                 epoch += 1
-                if epoch < self._state.num_train_epochs or not self._progress.has_gone_back:
+                has_planned_epoch_left = epoch < self._state.num_train_epochs
+                if has_planned_epoch_left or not self._progress.has_gone_back:
                     break
                 if not trainer.control.should_training_stop:
                     handler = trainer.callback_handler

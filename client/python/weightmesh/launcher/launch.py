@@ -6,6 +6,7 @@ This module has the order of the steps, and the modules that it imports implemen
 - The *first* machine opens a job, and the others join through any member, with the job's secret
   *token*. A job is *open* if other machines can take part.
 - A *trainer* is a process that runs the user's script, and trains a *replica* of the model.
+- Under Slurm each task is a launch. Task 0 gives the token to the *later* tasks in *join files*.
 - The *daemon* exchanges the replicas' weights with the other machines. Node supervises it.
 
 `member.job` is the channel to the daemon. It has the state of the whole job:
@@ -143,6 +144,7 @@ class Launch:
         Before the daemon exits, it tells the other machines how this launch has ended.
         """
         monitor, member = self._monitor, self.member
+        # Without a monitor, any end but a failure counts as a stop, by a signal or by a notebook.
         outcome = _Outcome(code, is_stopped=monitor.is_stopped if monitor else not failure)
         if monitor is None and failure and not outcome.has_finished:
             member.job.update(failure=f"the launcher of {member.title} has failed ({failure})")
@@ -175,7 +177,8 @@ class Launch:
         """Writes or removes the files that tell the next launch here which job it belongs to."""
         request, member, monitor, job = self.request, self.member, self._monitor, self.member.job
         code, is_stopped, has_finished = outcome.code, outcome.is_stopped, outcome.has_finished
-        # A Slurm task returns to its job only after a failure in training.
+        # The file `kept` leads a Slurm task back to its job. It stays only after a failure in
+        # training.
         if member.join_files and (has_finished or is_stopped or not job.has_begun):
             member.join_files.kept.unlink(missing_ok=True)
         # If the first machine has missed the job's end, its restart must not begin a new job. But a

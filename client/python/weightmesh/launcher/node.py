@@ -78,7 +78,7 @@ class Node:
         self._logged_at: dict[str, float] = {}  # when each kind of show-once warning was printed
         self._repeats = RepeatFilter()
         self._own_host = OwnHost(hosts.advertised, may_change_interface=request.address is None)
-        self._unmoved_at = time.monotonic()  # when no new address was last in sight
+        self._address_confirmed_at = time.monotonic()  # when we last saw no reason to move
         self.page: str | None = None  # the URL of the status page, once the log has shown it
         given = {each.partition("=")[0] for each in request.daemon_options}
         if not given & _OPTIONS_FOR_UCX and not Path("/dev/infiniband").exists():
@@ -92,7 +92,7 @@ class Node:
             self._options = (*http, *options, *request.daemon_options)
             self._configure(hosts, port)
             # The offset up to which the log has been read. Skip what earlier launches have written.
-            self._log_read = self.daemon.log.stat().st_size if self.daemon.log.exists() else 0
+            self._log_offset = self.daemon.log.stat().st_size if self.daemon.log.exists() else 0
             try:
                 self._start()
                 return
@@ -119,8 +119,8 @@ class Node:
         host = self._own_host.find()
         listen, advertised = self._hosts
         if host is None or host == advertised:
-            self._unmoved_at = time.monotonic()
-        elif time.monotonic() > self._unmoved_at + _MOVE_SECONDS:
+            self._address_confirmed_at = time.monotonic()
+        elif time.monotonic() > self._address_confirmed_at + _MOVE_SECONDS:
             self.daemon.kill()
             if listen == advertised:  # otherwise it is a wildcard, which still works
                 listen = host
@@ -159,11 +159,11 @@ class Node:
         """Prints the warnings and errors that the daemon has logged since the last call."""
         try:
             with self.daemon.log.open("rb") as log:
-                log.seek(self._log_read)
+                log.seek(self._log_offset)
                 lines, newline, _ = log.read(_LOG_BYTES_AT_ONCE).rpartition(b"\n")
         except OSError:  # the user has removed the log
             return
-        self._log_read += len(lines + newline)
+        self._log_offset += len(lines + newline)
         self._job.poll()  # so that the state of the job is as new as these lines
         for line in lines.decode(errors="replace").splitlines():
             if found := re.search(r"(http://\S+) shows the mesh", line):

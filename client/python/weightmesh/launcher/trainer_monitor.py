@@ -67,9 +67,9 @@ class TrainerMonitor:
     The monitor moves through these states, and never back. Only the first restarts trainers.
 
     1. Running: the normal state.
-    2. Refused: `_stop` is set, because the job is over. The trainers may still save their model.
-    3. Ending: `_endings` > 0, because the trainers have got a terminating signal. SIGKILL follows
-       with the third one, or after a grace period that begins at `_ended_at`.
+    2. Refused: `_end_reason` is set, because the job is over. The trainers may still save.
+    3. Ending: `_ending_signals` > 0, because the trainers have got a terminating signal. SIGKILL
+       follows with the third one, or after a grace period from `_grace_began_at` on.
 
     At an operator's stop, the trainers that are training save and exit by themselves. Those that
     are still loading would miss the request, so the launcher *dismisses* them with SIGTERM.
@@ -90,23 +90,23 @@ class TrainerMonitor:
         self._signals = signals
         self._machine = machine
         self._absent = absent
-        self._endings = 0  # the number of terminating signals so far
+        self._ending_signals = 0  # the number of terminating signals so far
         self._warned_at = -math.inf  # when SIGUSR1 or SIGUSR2 last came
-        self._ended_at = math.inf  # when the launcher itself has sent SIGTERM
-        self._seen: set[int] = set()  # the ended trainers that have been reported
-        self._finished = 0  # the number of trainers that ended as intended
+        self._grace_began_at = math.inf  # when the launcher itself sent SIGTERM, or was orphaned
+        self._reported_exits: set[int] = set()  # the ended trainers that have been reported
+        self._finished_count = 0  # the number of trainers that ended as intended
         self._dismissed_at: dict[int, float] = {}  # by the trainer's number
         self._reported_failure = ""  # the last failure of another machine that we printed
         self.was_steered = False  # a trainer has ended at an operator's stop
         self.is_interrupted = False  # by Ctrl-C
         self._exit_code = 0  # of the first trainer that has failed
-        self._stop: Stop | None = None  # why the launcher has ended the trainers
+        self._end_reason: Stop | None = None  # why the launcher has ended the trainers
         self.failure = ""  # describes the first trainer that ended without finishing
 
     @property
     def is_stopped(self) -> bool:
         """Whether a signal has asked the trainers to stop."""
-        return self._endings > 0 or time.monotonic() < self._warned_at + _WARNED_SECONDS
+        return self._ending_signals > 0 or time.monotonic() < self._warned_at + _WARNED_SECONDS
 
     def run(self) -> int:
         """Returns the exit code when all trainers have ended. If one fails, the others train on."""
@@ -123,11 +123,12 @@ class TrainerMonitor:
             reap_orphans([self._node.daemon.pid, *(each.pid for each in trainers.running.values())])
         if self.was_steered:  # with any other code a supervisor would undo the stop
             raise Stop(_DDP_STOPPED if trainers.ddp else STOPPED, JOB_IS_OVER)
-        if self._stop is None:
+        if self._end_reason is None:
             return self._exit_code
-        if self._finished and self._stop.exit_code == JOB_IS_OVER:  # this machine has done its part
+        # If one of its trainers has finished, this machine has done its part in the ended job.
+        if self._finished_count and self._end_reason.exit_code == JOB_IS_OVER:
             return self._exit_code
-        raise Stop(str(self._stop), self._exit_code or self._stop.exit_code)
+        raise Stop(str(self._end_reason), self._exit_code or self._end_reason.exit_code)
 
     def _may_restart(self, code: int) -> bool:
         """Whether a trainer that has failed with `code` should be restarted."""
@@ -139,13 +140,13 @@ class TrainerMonitor:
             return False
         self._job.poll()
         has_ended = any(map(self._job.flag, ("is_over", "is_stopped", "is_evicted")))
-        return not (self._endings or self._stop or has_ended or self.was_steered)
+        return not (self._ending_signals or self._end_reason or has_ended or self.was_steered)
 
     def _pass_signals_on(self) -> None:
         """Waits for one pass of the loop, forwards new signals, and kills overdue trainers."""
         for number in self._signals.wait(_WATCH_SECONDS):
             if number in ENDING:
-                self._endings += 1
+                self._ending_signals += 1
             if number == signal.SIGINT:
                 self.is_interrupted = True
             if number in WARNING:
@@ -153,22 +154,22 @@ class TrainerMonitor:
             # A scheduler may have sent the signal to the trainers, too.
             if not self._signals.has_reached_all(number):
                 self._trainers.send(number)
-            if number in ENDING and self._endings == _SIGNALS_UNTIL_KILL - 1:
+            if number in ENDING and self._ending_signals == _SIGNALS_UNTIL_KILL - 1:
                 say("the next such signal kills the trainers")
         # If the process that the user started was killed, no further signal can come. So the grace
         # period begins now.
         if self._signals.is_orphaned:
-            self._ended_at = min(self._ended_at, time.monotonic())
-        waited = time.monotonic() - self._ended_at
+            self._grace_began_at = min(self._grace_began_at, time.monotonic())
+        waited = time.monotonic() - self._grace_began_at
         # The grace period is longer for a trainer that has a checkpoint to write.
-        is_late = all(is_grace_over(each.pid, waited) for each in self._trainers.running.values())
-        if self._endings >= _SIGNALS_UNTIL_KILL or is_late:
+        are_overdue = all(is_grace_over(x.pid, waited) for x in self._trainers.running.values())
+        if self._ending_signals >= _SIGNALS_UNTIL_KILL or are_overdue:
             self._trainers.send(signal.SIGKILL)
 
     def _follow_job(self) -> None:
         """Reacts to the state of the job, as the daemon reports it."""
         job = self._job
-        if self._stop is not None or self._endings:
+        if self._end_reason is not None or self._ending_signals:
             return
         # Under --ddp a trainer is an agent, which may be waiting for the other machines' ranks.
         awaits_ranks = self._trainers.ddp and self._trainers.running
@@ -183,7 +184,7 @@ class TrainerMonitor:
         elif job.flag("is_over") and not job.has_trained:
             self._end_trainers(Stop(TOO_LATE, JOB_IS_OVER))
         elif job.flag("has_refused"):  # one trainer came too late, but the others may still save
-            self._stop = Stop(TOO_LATE, JOB_IS_OVER)
+            self._end_reason = Stop(TOO_LATE, JOB_IS_OVER)
         elif error := job.start_error or (awaits_ranks and job.final_failure):
             # The daemon says that the run can never start, or a failed machine cannot be replaced.
             text = f"{error} before the run's start, so the others would wait forever"
@@ -212,25 +213,25 @@ class TrainerMonitor:
 
     def _end_trainers(self, stop: Stop) -> None:
         """Sends SIGTERM to all trainers, and keeps `stop` as the reason to report at the end."""
-        self._stop = stop
-        self._endings += 1
+        self._end_reason = stop
+        self._ending_signals += 1
         self._trainers.send(signal.SIGTERM)
-        self._ended_at = time.monotonic()
+        self._grace_began_at = time.monotonic()
 
     def _report_exits(self) -> None:
         """Tells the daemon how many trainers are running, have finished, or have failed."""
-        self._seen.intersection_update(self._trainers.ended)  # forget those that were restarted
+        self._reported_exits.intersection_update(self._trainers.ended)  # drops restarted trainers
         for k, code in self._trainers.ended.items():
-            if k in self._seen:
+            if k in self._reported_exits:
                 continue
-            self._seen.add(k)
+            self._reported_exits.add(k)
             if self._job.flag("is_stopped") or k in self._dismissed_at:
                 self.was_steered = True
-                self._finished += 1
+                self._finished_count += 1
                 continue
             if code == 0 and not self.is_stopped:
-                self._finished += 1
-            if self._stop is not None:  # the launcher has caused this exit, or knows its cause
+                self._finished_count += 1
+            if self._end_reason is not None:  # the launcher has caused this exit, or knows why
                 continue
             if not self._exit_code:
                 self._exit_code = code if code >= 0 else 128 - code  # a signal N gives 128 + N
@@ -238,7 +239,7 @@ class TrainerMonitor:
             if not self.failure and (code or not self._job.has_begun):
                 self.failure = f"{self._trainers.name(k)} of {self._machine} {describe_end(code)}"
         # An exit that a signal has caused is no failure, because a supervisor may restart us.
-        failure = {} if self._endings else {"failure": self.failure}
+        failure = {} if self._ending_signals else {"failure": self.failure}
         self._job.update(
-            trainers=len(self._trainers.running), trainers_finished=self._finished, **failure
+            trainers=len(self._trainers.running), trainers_finished=self._finished_count, **failure
         )

@@ -129,7 +129,8 @@ class Trainers:
 
     def _log_failures_if_due(self) -> None:
         """Prints one line for each group of trainers that have failed in the same way."""
-        if len(self._environments) == 1 or not self.running or time.monotonic() > self._log_at:
+        may_others_fail = len(self._environments) > 1 and bool(self.running)
+        if not may_others_fail or time.monotonic() > self._log_at:
             for text, numbers in self._unlogged.items():
                 each = ": each" if len(numbers) > 1 else ""
                 say(f"{self.name(*numbers)}{each} {text}")
