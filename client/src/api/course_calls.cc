@@ -154,10 +154,10 @@ Status CourseCalls::Enter(const weightmesh_course_options* given, const weightme
   event.rejoined = joined->round != 0;
   event.has_founded = joined->start_id != 0;
   event.rounds_before = joined->rounds_before;
-  record_ = TakeRecord(&joined->blob, &joined->blob_bytes);
+  rejoin_record_ = TakeRecord(&joined->blob, &joined->blob_bytes);
   if (event.rejoined != 0) {
     // The blob was fetched before the wait for the first round, so its record may be outdated.
-    if (const auto newer = FetchRecord(); newer.has_value()) record_ = newer;
+    if (const auto newer = FetchRecord(); newer.has_value()) rejoin_record_ = newer;
   } else if (event.has_founded == 0) {
     // No other replica has supplied a step or marks. FillEvent reads both from the attachment, so
     // the attachment gets the planner's own first.
@@ -172,19 +172,19 @@ Status CourseCalls::Enter(const weightmesh_course_options* given, const weightme
   return status.code == WEIGHTMESH_DRAINED ? Alone(status.message) : status;
 }
 
-// Counts one training step, and runs the rounds that are due. A call with wrong arguments must
-// change nothing, so the planner is restored in that case.
+// Counts one training step, and runs the rounds that are due. `result` gets their sum, and all
+// warnings that have been queued. A call with wrong arguments (INVALID) must change nothing, so the
+// planner is restored in that case.
 Status CourseCalls::Step(const weightmesh_weights* weights, uint64_t stop,
                          weightmesh_round* result) {
   const SyncPlanner before = planner_;
-  // Tells the daemon where the loop stands, for operators and for replicas that wait.
-  // A stop beyond all valid steps means that the loop has no end.
-  const uint64_t run_steps = stop < MaxRegisters::kStepEnd ? stop : 0;  // 0: unknown
+  // SetPlan tells the daemon where the loop stands, for operators and for replicas that wait. It
+  // takes 0 for an unknown length of the run, and a stop beyond all valid steps is no length.
+  const uint64_t run_steps = stop < MaxRegisters::kStepEnd ? stop : 0;
   (void)attachment_->SetPlan(stop, plan_.step + 1, run_steps, plan_.local_steps);
   Status status = Drive(EventOf(WEIGHTMESH_EVENT_STEP, stop), weights, result);
   // A joiner may be waiting for this replica's weights and optimizer state. A round would have sent
-  // them. If no round has just run, Serve does it.
-  // `steps_taken` counts the trainer's steps since its last round.
+  // them, and otherwise Serve does it. `steps_taken` counts the steps since the last round.
   const bool is_between_rounds = plan_.steps_taken != 0;
   if (status.ok() && is_between_rounds) status = attachment_->Serve(weights);
   if (status.code == WEIGHTMESH_INVALID) {
@@ -196,7 +196,7 @@ Status CourseCalls::Step(const weightmesh_weights* weights, uint64_t stop,
   const uint64_t unskipped_step = before.Plan().step + 1;
   const bool has_skipped = result->rejoined == 0 && plan_.step > unskipped_step;
   plan_.skipped = has_skipped ? plan_.step - unskipped_step : 0;
-  if (Clock::now() >= share_at_) ShareRecord();
+  if (Clock::now() >= record_due_at_) ShareRecord();
   warning_ = std::exchange(pending_warnings_, "");
   result->warning = warning_.empty() ? nullptr : warning_.c_str();
   return status;
@@ -239,7 +239,7 @@ Status CourseCalls::OnStage(weightmesh_stage stage, weightmesh_event* event) {
     case WEIGHTMESH_STAGE_EXCHANGE:
       return Exchange(event);
     case WEIGHTMESH_STAGE_FINISH:
-      if (Clock::now() >= share_at_) ShareRecord();
+      if (Clock::now() >= record_due_at_) ShareRecord();
       training_began_ = Clock::now();
       return round_status_;  // reported only now, so that the planner has seen a failed round, too
     case WEIGHTMESH_STAGE_RECORD:
@@ -265,13 +265,13 @@ Status CourseCalls::Exchange(weightmesh_event* event) {
                                                         : attachment_->Step(weights_, &round);
   if (round_status_.code == WEIGHTMESH_INVALID) return round_status_;
   Warn(round.warning);
-  record_ = TakeRecord(&round.blob, &round.blob_bytes);
+  rejoin_record_ = TakeRecord(&round.blob, &round.blob_bytes);
   event->rejoined = round.rejoined;
   event->round = round.round;
   FillEvent(round_status_, event);
   event->has_arrived = round.pulls[WEIGHTMESH_ARRIVED] != 0;
   event->transfer_seconds = round.transfer_seconds;
-  if (round.rejoined != 0) share_at_ = {};  // the record has changed, so it is shared at once
+  if (round.rejoined != 0) record_due_at_ = {};  // the record has changed, so it is shared at once
   AddRound(round, rounds_total_);
   return {};
 }
@@ -312,7 +312,7 @@ Status CourseCalls::ConsensusOnce(const weightmesh_weights* weights, uint64_t st
             "the other replicas have had this consensus already: train on"};
   if (status.ok()) status = PrepareSync();
   if (!status.ok()) return status;
-  ShareRecord();
+  ShareRecord();  // a replica that is behind learns from the record where this one waits
   status = client::Consensus(attachment_).Run(weights, epsilon, timeout_ms, result);
   if (status.code == WEIGHTMESH_INVALID) return status;
   weightmesh_event event = EventOf(WEIGHTMESH_EVENT_AFTER_CONSENSUS);
@@ -320,9 +320,10 @@ Status CourseCalls::ConsensusOnce(const weightmesh_weights* weights, uint64_t st
   event.round = result->last_round;
   event.agreed_step = result->step;
   event.has_agreed = status.ok();
-  record_ = result->joined != 0 ? FetchRecord() : std::nullopt;
+  rejoin_record_ = result->joined != 0 ? FetchRecord() : std::nullopt;
   FillEvent(status, &event);
-  share_at_ = {};
+  // The stage FINISH then shares the record, which says that the consensus is over.
+  record_due_at_ = {};
   const Status driven = Drive(event, nullptr, nullptr);
   return driven.ok() ? status : driven;
 }
@@ -335,20 +336,22 @@ Status CourseCalls::PrepareSync() {
   return attachment_->SetStreaming(&streaming);
 }
 
-// Fills `event` with what the attachment knows after a sync that has ended with `status`.
+// Fills `event` with what the attachment knows after a sync that has ended with `status`. The
+// caller first sets `event->round`, which is 0 if no round was averaged in. It also sets
+// `rejoin_record_` to the record that has come with other replicas' weights, if any.
 void CourseCalls::FillEvent(const Status& status, weightmesh_event* event) {
   weightmesh_totals totals;
   (void)attachment_->Stats(&totals);  // a replica that is alone gets them, too
   event->in_mesh = IsConnected(status);
   event->step = totals.step;
-  event->heard_step = event->round != 0 ? totals.heard_step : 0;
+  event->heard_step = event->round != 0 ? totals.heard_step : 0;  // of the peers' weights
   std::ranges::copy(totals.marks, event->marks);
   event->replicas = totals.replicas;
   event->last_round = totals.last_round;
   event->local_steps = totals.local_steps;
   event->is_from_scratch = totals.is_from_scratch;
   event->regime = totals.regime;
-  event->record = record_.has_value() ? &*record_ : nullptr;
+  event->record = rejoin_record_.has_value() ? &*rejoin_record_ : nullptr;
 }
 
 // Gets the record from another replica's blob.
@@ -367,7 +370,7 @@ void CourseCalls::ShareRecord() {
   std::memcpy(tail.data(), &record, sizeof record);
   std::memcpy(tail.data() + sizeof record, &trailer, sizeof trailer);
   (void)attachment_->SetBlobTail(std::move(tail));
-  share_at_ = Clock::now() + kRecordPause;
+  record_due_at_ = Clock::now() + kRecordPause;
 }
 
 // Queues a warning for the result of the next Step.

@@ -80,7 +80,7 @@ class CourseCalls final : private CourseDriver::Trainer {
   // Tells the attachment the step, the shared words (`marks`) and the outer optimizer's settings
   // for the next round or consensus.
   Status PrepareSync();
-  // Completes `event` with record_, and with what the attachment knows after a call.
+  // Completes `event` with rejoin_record_, and with what the attachment knows after a call.
   void FillEvent(const Status& status, weightmesh_event* event);
   // These two get another replica's record, and offer this replica's to the others.
   std::optional<weightmesh_record> FetchRecord();
@@ -94,11 +94,11 @@ class CourseCalls final : private CourseDriver::Trainer {
   const weightmesh_weights* weights_ = nullptr;
   weightmesh_round* rounds_total_ = nullptr;  // Drive's `sum`
   Status round_status_;
-  std::optional<weightmesh_record> record_;  // the one that came with other replicas' weights
-  std::optional<weightmesh_record> fetched_record_;  // the one that the planner has asked for
+  std::optional<weightmesh_record> rejoin_record_;   // it came with other replicas' weights
+  std::optional<weightmesh_record> fetched_record_;  // the planner has asked for it
 
   Clock::time_point training_began_;  // when the last sync ended
-  Clock::time_point share_at_;        // when the record in the blob is renewed next
+  Clock::time_point record_due_at_;   // when the record in the blob is renewed next
   bool has_requested_stop_ = false;
   std::string pending_warnings_;  // warnings for the result of the next step
   std::string warning_;           // keeps the text of the last result alive

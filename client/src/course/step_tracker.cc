@@ -9,7 +9,10 @@
 // For example, rounds run in the background every 10 steps, and a replica at step 100 receives
 // weights of step 140 (`event.heard_step`). The others have since published the round of step 150
 // (`round_step`), so it jumps to 150. If its loop ends at step 145 (its *stop*), it jumps to 145.
-// A *joiner*, which has just copied the others' weights, may pass its stop: see StepToCatchUp.
+//
+// A *joiner* has just copied the others' weights (`event.rejoined`). Their step may have risen
+// since, so `is_joining_` holds until a round brings a peer's step. A `heard_step` of 0 means that
+// none has come.
 //
 // A loop such as `for i in range(400)` gives no stop, and does not notice a jump. It then has a
 // *surplus* of iterations, during which the step is held at the run's end (Surplus). It also asks
@@ -31,9 +34,8 @@ constexpr uint64_t kReportedSurplusMin = 16;
 // back, the user is told once.
 void StepTracker::Count(uint64_t steps, bool has_stop, Decision* decision) {
   loop_has_own_counter_ = !has_stop;
-  // A loop with a stop reads the step, and so never lags.
   late_calls_.CountIteration(step_);
-  if (has_stop) {
+  if (has_stop) {  // such a loop reads the step, and so never lags
     surplus_ = {};
     late_calls_.BeginAt(step_ + steps);
   }
@@ -56,7 +58,10 @@ bool StepTracker::ConsensusIsDue() const {
 }
 
 // The trainer wants a consensus. It should wait for one (AGREE), unless the one that it means lies
-// in the past: its stop is before the current step, or its loop lags behind the run.
+// in the past:
+// - Its stop is before the current step. That is harmless if all replicas have had equal weights at
+//   the current step (ALREADY_EQUAL), and otherwise the consensus is MISSED.
+// - It gives no stop, and its loop lags behind the run (LOOP_LAGS).
 void StepTracker::AdviseOnConsensus(const weightmesh_event& event, Decision* decision) {
   if (event.has_stop != 0 && event.stop < step_) {
     decision->advice = equal_weights_step_ == step_ ? WEIGHTMESH_ALREADY_EQUAL : WEIGHTMESH_MISSED;
@@ -83,12 +88,11 @@ void StepTracker::ReceiveRegisters(const weightmesh_event& event) {
     registers_ = {};
     registers_.Raise(event.marks);
   }
-  // Two values are known only here, and must survive. One is a consensus that was learned from
-  // another replica's *record*, its saved planner state. `has_asked` marks an event that is
-  // repeated after such a record was fetched. The other is the sync interval from the checkpoint
-  // of a replica that has started the run (`has_founded`).
+  // `has_asked` marks an event that is repeated after another replica's *record*, its saved planner
+  // state, was fetched. The record may have shown a newer consensus than the event does.
   if (event.has_asked != 0)
     registers_.Raise(MaxRegisters::kConsensus, before[MaxRegisters::kConsensus]);
+  // A replica that starts the run (`has_founded`) keeps the sync interval from its checkpoint.
   if (event.has_founded != 0)
     registers_.Raise(MaxRegisters::kLocalSteps, before[MaxRegisters::kLocalSteps]);
   if (registers_.consensus_is_over() && registers_.consensus_step() > 0)
@@ -101,21 +105,22 @@ void StepTracker::Follow(const weightmesh_event& event, uint64_t round_step, uin
                          Decision* decision) {
   const uint64_t step_before = step_;
   const bool has_heard_peer = event.kind == WEIGHTMESH_EVENT_AFTER_ROUND && event.heard_step != 0;
-  bool may_trail_round = false;
+  // Whether the replica may stay below `round_step`, and must still plan its next round from there.
+  bool plans_from_round_step = false;
   if (event.rejoined != 0) {
     TakeOver(event, round_step);
   } else if (event.has_founded != 0) {
     StartRunAt(event.step);
   } else if (has_heard_peer && settings_.is_lockstep) {
-    may_trail_round = is_joining_ || KeepsUp(event);
+    // Only in lockstep mode do replicas average weights of the same round, and so share a step.
+    plans_from_round_step = is_joining_ || TrainsUpToNextRound(event);
     CatchUp(event, round_step, steps_taken, decision);
     if (decision->wants_record) return;
   }
   const bool is_consensus = event.kind == WEIGHTMESH_EVENT_AFTER_CONSENSUS;
   if (is_consensus) TakeAgreedStep(event, decision);
   if (loop_has_own_counter_) FollowSurplus(event, step_before, round_step, steps_taken, decision);
-  // A joiner or a replica that KeepsUp may still be before the newest round, but plans from it.
-  RememberSync(event, may_trail_round ? std::max(step_, round_step) : step_);
+  RememberSync(event, plans_from_round_step ? std::max(step_, round_step) : step_);
   if (is_consensus && event.in_mesh != 0) {
     registers_.EndConsensus();
     attended_consensus_step_ = registers_.consensus_step();
@@ -128,9 +133,10 @@ void StepTracker::StartRunAt(uint64_t step) {
   if (settings_.founders_are_equal) equal_weights_step_ = step_;
 }
 
-// With local_steps="auto", a replica that nobody has passed skips nothing. It trains up to the
-// others' next round instead.
-bool StepTracker::KeepsUp(const weightmesh_event& event) const {
+// Whether the replica trains up to the others' next round instead of jumping there. It does so with
+// local_steps="auto", if no peer's weights are from a later step than its own. A joiner and a loop
+// without a stop follow the rules of StepToCatchUp instead.
+bool StepTracker::TrainsUpToNextRound(const weightmesh_event& event) const {
   return settings_.is_auto() && event.has_stop != 0 && !is_joining_ && event.heard_step <= step_;
 }
 
@@ -139,7 +145,8 @@ bool StepTracker::KeepsUp(const weightmesh_event& event) const {
 // record shows that. So before a jump this only sets `wants_record`, and the event is repeated.
 void StepTracker::CatchUp(const weightmesh_event& event, uint64_t round_step, uint64_t steps_taken,
                           Decision* decision) {
-  const uint64_t target = KeepsUp(event) ? step_ : StepToCatchUp(event, round_step, steps_taken);
+  const uint64_t target =
+      TrainsUpToNextRound(event) ? step_ : StepToCatchUp(event, round_step, steps_taken);
   decision->wants_record = event.has_asked == 0 && target > step_;
   if (decision->wants_record) return;
   decision->skipped = target - std::min(target, step_);
@@ -172,46 +179,51 @@ void StepTracker::RememberSync(const weightmesh_event& event, uint64_t plan_from
   last_.round_step = last_.has_taken_over ? event.step : plan_from_step;
 }
 
-// For a loop with its own counter: a jump adds to its surplus, and each round shows whether the
-// others still train. They count as stopped if this replica is the only one left, or with "auto" if
-// two rounds bring no step. In other modes they may only pause, and the step must go on, because
-// that tells them that their weights are outdated.
+// Updates the surplus of a loop with its own counter. A jump adds to the surplus, and each round
+// shows whether the others still train. While they have stopped, the surplus holds the step at
+// theirs.
 void StepTracker::FollowSurplus(const weightmesh_event& event, uint64_t step_before,
                                 uint64_t round_step, uint64_t steps_taken, Decision* decision) {
   // An entry or a consensus shows that the others have not stopped for good.
   if (event.kind != WEIGHTMESH_EVENT_AFTER_ROUND) return surplus_.Meet(step_);
-  if (event.rejoined != 0 || (surplus_.steps() != 0 && step_ > step_before))
-    return surplus_.Jump(step_before, step_);
+  const bool has_jumped_again = surplus_.steps() != 0 && step_ > step_before;
+  if (event.rejoined != 0 || has_jumped_again) return surplus_.Jump(step_before, step_);
+  // A round that was not averaged in (`round` is 0) shows nothing about the others.
   if (event.in_mesh == 0 || event.round == 0) return;
   silent_rounds_ = event.heard_step == 0 ? silent_rounds_ + 1 : 0;
   Surplus::Others others = {.heard_step = event.heard_step,
                             .round_step = round_step,
                             .stride = std::max<uint64_t>(steps_taken, 1)};
   if (ConsensusIsDue()) others.waits_at = registers_.consensus_step();
-  others.have_stopped =
-      silent_rounds_ > 0 && (event.replicas == 1 || (settings_.is_auto() && silent_rounds_ > 1));
+  // Except with "auto", silence alone does not hold the step. The others may only pause, and this
+  // replica's rising step then tells them that their weights are outdated.
+  const bool is_only_one_left = silent_rounds_ > 0 && event.replicas == 1;
+  others.have_stopped = is_only_one_left || (settings_.is_auto() && silent_rounds_ > 1);
   const uint64_t counted = step_;
   step_ = surplus_.Follow(step_, others);
   decision->skipped += step_ - std::min(step_, counted);
 }
 
 // The step to which the replica jumps after a round that has brought a peer's step. A result at or
-// below its own step means no jump. The stop limits the jump, except on a joiner that has not
-// trained since its last round, or whose peers are already past that stop.
+// below its own step means no jump.
 uint64_t StepTracker::StepToCatchUp(const weightmesh_event& event, uint64_t round_step,
                                     uint64_t steps_taken) const {
   const bool has_stop = event.has_stop != 0;
   uint64_t target = step_;  // without a stop, only a joiner jumps
   if (is_joining_ && steps_taken == 0) {
-    target = event.heard_step;  // the others may not have reached round_step yet
+    // The joiner has not trained since its last round. The others may not have reached `round_step`
+    // yet, and a replica that is ahead would make them all skip.
+    target = event.heard_step;
   } else if (is_joining_ && (!has_stop || event.heard_step > event.stop)) {
-    target = round_step;
+    target = round_step;  // a stop that the run has already passed does not hold a joiner back
   } else if (has_stop) {
     target = std::min(round_step, event.stop);
   }
-  // The trainer's loop must see the step that leads to a consensus in which the others wait.
+  // If the others wait in a consensus, the jump ends one step before it. The trainer's loop then
+  // takes that step itself, and so gets to its own call of the consensus.
   const int64_t consensus = registers_.consensus_step();
-  if (ConsensusIsDue() && static_cast<int64_t>(event.heard_step) <= consensus) {
+  const bool have_peers_passed_it = static_cast<int64_t>(event.heard_step) > consensus;
+  if (ConsensusIsDue() && !have_peers_passed_it) {
     target = std::min(target, static_cast<uint64_t>(consensus) - 1);
   }
   return target;

@@ -98,7 +98,7 @@ class StepTracker {
   // The parts of Follow, which step_tracker.cc describes.
   void TakeOver(const weightmesh_event& event, uint64_t round_step);
   void StartRunAt(uint64_t step);
-  bool KeepsUp(const weightmesh_event& event) const;
+  bool TrainsUpToNextRound(const weightmesh_event& event) const;
   void CatchUp(const weightmesh_event& event, uint64_t round_step, uint64_t steps_taken,
                Decision* decision);
   void TakeAgreedStep(const weightmesh_event& event, Decision* decision);

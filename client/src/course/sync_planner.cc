@@ -28,7 +28,11 @@
 //   with a *warm-up phase* of frequent syncs without the outer optimizer.
 // - `pace_` (fixed local steps) or `step_pace_` ("auto") compares this replica's speed with the
 //   fastest one's, through the register kPace.
-// - With "auto" the cycle runs after every step, and `calls_` absorbs those that end no round.
+// - With "auto", the trainer runs the last three events after every step, because weights move
+//   then. Only the cycle at the end of a stride is a round. `calls_` tells the two kinds apart.
+//
+// Some decisions need another replica's record. The plan then has `wants_record`, and the caller
+// submits the event RECORD, and repeats the first event with `has_asked`.
 #include "client/src/course/sync_planner.h"
 
 #include <algorithm>
@@ -81,8 +85,11 @@ SyncPlanner::SyncPlanner(const CourseSettings& settings, uint64_t step,
 Status SyncPlanner::Handle(weightmesh_event event, weightmesh_plan* plan) {
   if (Status status = CheckEvent(event); !status.ok()) return status;
   offered_ = {};
-  if (event.kind == WEIGHTMESH_EVENT_MEASURED && calls_.is_due())
-    step_pace_.AddStep(event.train_seconds);
+  // Only with "auto" is a call due, from each training step until its MEASURED.
+  const bool has_time_of_step = event.kind == WEIGHTMESH_EVENT_MEASURED && calls_.is_due();
+  if (has_time_of_step) step_pace_.AddStep(event.train_seconds);
+  // Absorb adds the training time of the stride's earlier steps to `event`. It returns true for an
+  // AFTER_ROUND or MEASURED in the middle of a stride, which needs no planning.
   if (settings_.is_auto() && calls_.Absorb(&event)) {
     *plan = Plan();
     return {};
@@ -108,22 +115,24 @@ Status SyncPlanner::Handle(weightmesh_event event, weightmesh_plan* plan) {
       CountStep(event, &decision);
       break;
     case WEIGHTMESH_EVENT_BEFORE_ROUND: {
-      // The processes of one replica measure different times, and must keep equal state. So this
-      // works on a copy.
+      // A replica may consist of several processes, whose planners must keep equal state. Their
+      // times differ in this event, so the measurement goes into a copy of `pace_`.
       Pace pace = pace_;
-      offered_[MaxRegisters::kPace] = settings_.is_auto() ? step_pace_.Offer(PaceRound())
-                                                          : AddToPace(event.train_seconds, &pace);
+      offered_[MaxRegisters::kPace] = settings_.is_auto()
+                                          ? step_pace_.Offer(PaceRound())
+                                          : MeasureSpeed(event.train_seconds, &pace);
       break;
     }
     case WEIGHTMESH_EVENT_BEFORE_CONSENSUS:
       tracker_.AdviseOnConsensus(event, &decision);
-      // Trainers of earlier releases do not know WEIGHTMESH_LOOP_LAGS, and start the consensus
-      // anyway. So it is announced in that case, too.
+      // The register kConsensus tells the others that this replica waits in a consensus. With the
+      // advice LOOP_LAGS it should not wait, but trainers of earlier releases do so anyway.
       if (decision.advice != WEIGHTMESH_AGREE && decision.advice != WEIGHTMESH_LOOP_LAGS) break;
       if (decision.advice == WEIGHTMESH_AGREE) WarnOfFewExchanges(&decision);
       offered_[MaxRegisters::kConsensus] = MaxRegisters::ConsensusAt(tracker_.step());
       break;
     case WEIGHTMESH_EVENT_MEASURED:
+      // Without local steps, every step has a round, and there is nothing to plan.
       if (settings_.local_steps != 0) PlanStride(event, &decision);
       break;
     default:  // AFTER_ENTRY, AFTER_ROUND or AFTER_CONSENSUS
@@ -137,7 +146,7 @@ Status SyncPlanner::Handle(weightmesh_event event, weightmesh_plan* plan) {
   return {};
 }
 
-// The plan for the current state. The loss is wanted only while it decides when local steps begin.
+// The plan for the current state.
 weightmesh_plan SyncPlanner::Plan() const {
   auto plan = WEIGHTMESH_INIT(weightmesh_plan);
   plan.step = tracker_.step();
@@ -148,6 +157,7 @@ weightmesh_plan SyncPlanner::Plan() const {
   std::ranges::copy(RegistersToSend().values(), plan.marks);
   plan.is_round_due = stride_.is_over() || calls_.is_due();
   plan.steps_taken = stride_.taken();
+  // Without fragments, the loss curve decides when the warm-up phase ends. It is needed until then.
   plan.wants_loss = settings_.local_steps != 0 && !has_fragments() &&
                     !whole_model_.FirstLocalStep(tracker_).has_value();
   return plan;
@@ -177,7 +187,8 @@ weightmesh_record SyncPlanner::Record() const {
   std::ranges::copy(RegistersToSend().values(), record.marks);
   record.local_steps = settings_.local_steps;
   record.fragments = settings_.fragments;
-  // "auto" does not watch the learning rate, so it reuses this field for the kind of training.
+  // "auto" does not watch the learning rate. It reuses this field for the *regime*, which says
+  // whether the run is pretraining or fine-tuning.
   record.warm_up_steps = settings_.is_auto() ? calls_.SaveRegime() : fragments_.last_rise();
   whole_model_.curve().Save(&record);
   return record;
@@ -201,10 +212,11 @@ void SyncPlanner::Resume(uint64_t step, const weightmesh_record* record) {
       known.local_steps == settings_.local_steps && known.fragments == settings_.fragments;
   tracker_.registers()[MaxRegisters::kLocalSteps] =
       has_same_settings && !settings_.is_auto() ? known.marks[MaxRegisters::kLocalSteps] : 0;
-  // With "auto", `warm_up_steps` holds the kind of training (see Record).
+  // With "auto", `warm_up_steps` holds the regime (see Record).
   calls_.LoadRegime(has_same_settings ? known.warm_up_steps : 0);
-  // A run with "auto", with local_steps_from or without fragments has not watched the learning
-  // rate.
+  // A last rise of 0 is ambiguous. Under the same settings it means that the learning rate has
+  // never risen. A run with other settings may simply not have watched the rate, as with "auto",
+  // with local_steps_from, or without fragments.
   const bool was_auto = known.local_steps == WEIGHTMESH_LOCAL_STEPS_AUTO;
   const uint64_t last_rise = was_auto ? 0 : known.warm_up_steps;
   const bool lacks_last_rise = step > 0 && last_rise == 0 && !has_same_settings;
@@ -215,16 +227,18 @@ void SyncPlanner::Resume(uint64_t step, const weightmesh_record* record) {
 // needs a stop, because a loop with its own counter would not notice the skipped steps.
 void SyncPlanner::CountStep(const weightmesh_event& event, Decision* decision) {
   has_stop_ = event.has_stop != 0;
-  const uint64_t left = has_stop_ ? event.stop - std::min(event.stop, tracker_.step()) : 1;
+  // For how many steps of the run this one may stand, and for how many it does.
+  const uint64_t steps_max = has_stop_ ? event.stop - std::min(event.stop, tracker_.step()) : 1;
   uint64_t steps = 1;
   if (settings_.is_auto()) {
     if (has_stop_)
-      steps = step_pace_.CountStep(std::max<uint64_t>(std::min(left, stride_.left()), 1));
+      steps = step_pace_.CountStep(std::max<uint64_t>(std::min(steps_max, stride_.left()), 1));
     stride_.Pass(steps, /*taken=*/1);
-    calls_.CountStep(has_stop_ ? 1 / step_pace_.slowness() : 1, stride_.is_over());
+    const double speed = has_stop_ ? 1 / step_pace_.slowness() : 1;
+    calls_.CountStep(speed, /*ends_round=*/stride_.is_over());
     if (steps > 1) ReportSlownessOnce(std::lround(100 * calls_.speed()), 100, decision);
   } else {
-    steps = stride_.CountStep(left);
+    steps = stride_.CountStep(steps_max);
     if (steps > 1) ReportSlownessOnce(stride_.share(), stride_.length(), decision);
   }
   tracker_.Count(steps, has_stop_, decision);
@@ -277,17 +291,21 @@ void SyncPlanner::WarnOfFewExchanges(Decision* decision) {
 // over other replicas' weights, it also takes over their record.
 void SyncPlanner::CatchUpAfterSync(const weightmesh_event& event, Decision* decision) {
   tracker_.ReceiveRegisters(event);
+  // The step of the run's newest round. `heard_step` is that of the peers' weights, or 0 if none
+  // have arrived. Fragments travel in the background, so the others are then one round further.
   uint64_t round_step = event.heard_step;
   if (event.kind == WEIGHTMESH_EVENT_AFTER_ROUND && round_step != 0 && has_fragments()) {
     round_step = fragments_.StepOfPublishedRound(event, tracker_);
   }
   if (event.rejoined != 0) {
+    // If no record has come with the weights, the replica keeps its own.
     const weightmesh_record record = event.record != nullptr ? *event.record : Record();
     if (event.record != nullptr) whole_model_.curve() = LossCurve(record);
     fragments_.Load(record.warm_up_steps, /*lacks_last_rise=*/false);
     fragments_.BecomeJoined();
   } else if (event.has_founded != 0 && event.step > tracker_.step()) {
-    // Another founder has brought this step, and its record is unknown here.
+    // The run starts from another replica's later checkpoint, whose record is unknown here. So this
+    // replica is treated like one that joins.
     Resume(event.step, nullptr);
     tracker_.BeginJoining();
     fragments_.BecomeJoined();
@@ -306,7 +324,7 @@ void SyncPlanner::PlanStride(const weightmesh_event& event, Decision* decision) 
   if (decision->wants_record) return;
   replicas_ = event.replicas;
   if (settings_.is_auto()) return PlanEmptyRound(event, decision);
-  if (tracker_.last().is_round()) AddToPace(event.train_seconds, &pace_);
+  if (tracker_.last().is_round()) MeasureSpeed(event.train_seconds, &pace_);
   // `share` is how many of the local steps this replica has time for.
   const uint64_t share = pace_.Share(tracker_.registers()[MaxRegisters::kPace]);
   const double speed = static_cast<double>(share) / static_cast<double>(pace_.local_steps());
@@ -322,12 +340,14 @@ void SyncPlanner::PlanEmptyRound(const weightmesh_event& event, Decision* decisi
     step_pace_.EndRound(PaceRound(), tracker_.registers()[MaxRegisters::kPace],
                         event.has_arrived != 0);
   }
+  // A replica that skips steps asks for a stride that holds at least one of its own.
   fragments_.set_step_need(has_stop_ ? step_pace_.NeededStride() : 0);
   stride_ = fragments_.Plan(event, calls_.speed(), stride_.taken(), tracker_, decision);
   const uint64_t steps = stride_.length();
   const bool may_skip = is_round && tracker_.last().in_mesh && event.has_stop != 0 &&
                         tracker_.step() + steps < event.stop && !tracker_.ConsensusIsDue();
   if (!may_skip || !step_pace_.SitsOut(steps)) return;
+  // The stride is over without any training, so the next round is due at once.
   stride_.Pass(steps, /*taken=*/0);
   tracker_.set_step(tracker_.step() + steps);
   decision->skipped = steps;
@@ -340,12 +360,13 @@ StepPace::Round SyncPlanner::PaceRound() const {
           .replicas = replicas_};
 }
 
-// Measures this replica's speed, and returns it as a register's value, or 0. No steps are skipped
-// while every step syncs, so nothing is measured then.
-uint64_t SyncPlanner::AddToPace(double seconds, Pace* pace) const {
+// Adds the last stride's training time to `pace`, and returns this replica's speed as a value for
+// the register kPace, or 0 if there is no new measurement. No steps are skipped while every step
+// syncs, so nothing is measured then.
+uint64_t SyncPlanner::MeasureSpeed(double seconds, Pace* pace) const {
   if (!has_fragments() && !whole_model_.has_begun()) return 0;
-  return pace->Add(seconds, stride_.taken(), has_fragments() ? pace->local_steps() : 1,
-                   tracker_.step());
+  const uint64_t steps_per_measurement = has_fragments() ? pace->local_steps() : 1;
+  return pace->Add(seconds, stride_.taken(), steps_per_measurement, tracker_.step());
 }
 
 }  // namespace weightmesh::client

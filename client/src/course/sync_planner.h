@@ -66,7 +66,7 @@ class SyncPlanner {
   void ReportSlownessOnce(uint64_t share, uint64_t steps, Decision* decision);
   // Counts the steps since the last round in `pace`. Returns this replica's speed as a register's
   // value, or 0.
-  uint64_t AddToPace(double seconds, Pace* pace) const;
+  uint64_t MeasureSpeed(double seconds, Pace* pace) const;
   MaxRegisters RegistersToSend() const;
   bool has_fragments() const { return settings_.fragments != 0; }
   uint64_t LocalSteps() const {
