@@ -63,9 +63,10 @@ Status TakeFirstWeights(const LocalModel& model, Session& session, Processor* co
   return *is_good ? copier->Replace(deliveries, weights) : Status{};
 }
 
-// Does the daemon's tasks until kEnd. It sets `*has_lost` if another founder's weights have won.
+// Does the daemon's tasks until kEnd. It sets `*needs_weights` if another founder's weights have
+// won. Except in a run that streams, the trainer has those when this returns.
 Status DoCopyTasks(const LocalModel& model, Session& session, const Weights& weights,
-                   WaitLimit limit, bool* has_lost) {
+                   WaitLimit limit, bool* needs_weights) {
   // The copy is exact, so it has its own layout in fp32, whatever format the run's syncs use.
   ModelLayout layout;
   if (!model.plan.streams()) {
@@ -77,19 +78,20 @@ Status DoCopyTasks(const LocalModel& model, Session& session, const Weights& wei
   const control_page::ControlPage& page = session.page();
   std::unique_ptr<Processor> copier;
   Status status = !model.plan.streams() ? model.processor->ForLayout(&layout, &copier) : Status{};
-  uint64_t done = 0;           // the word of the last task
+  uint64_t done_word = 0;      // that of the last task; the page holds 0 before the first
   uint64_t moving_pulses = 0;  // a counter that the daemon raises while data is on its way
   limit.NoteProgress();
   for (int bad_takes = 0; status.ok() && bad_takes < kTakesMax;) {
     const uint64_t word = page.copy_task.load(std::memory_order_acquire);
     const CopyTask task = control_page::CopyTaskOf(word);
     if (task == CopyTask::kEnd) return {};
-    // Each new task has another word. The trainer confirms it by sending that word back.
-    if (word != done) {
-      done = word;
+    // The word holds the kind of task, and differs for each new task. The trainer confirms the task
+    // by sending that word back.
+    if (word != done_word) {
+      done_word = word;
       bool is_good = true;
-      if (task != CopyTask::kOffer) {
-        *has_lost = true;
+      if (task != CopyTask::kOffer) {  // kTake
+        *needs_weights = true;
         status = TakeFirstWeights(model, session, copier.get(), weights, &is_good);
       } else if (!model.plan.streams()) {
         status = copier->Publish(FirstWeightsKey(page, 0), weights, session.arena().Slot(0));
@@ -117,29 +119,29 @@ Status DoCopyTasks(const LocalModel& model, Session& session, const Weights& wei
       "and for a write out of bounds in a trainer");
 }
 
-// Moves the first weights of a run that streams. `lacks` says that this founder needs them. The
-// others take part, too, because they cannot know whether anyone does.
+// Moves the first weights of a run that streams. `needs_weights` says that this founder needs them.
+// The others take part, too, because they cannot know whether anyone does.
 Status TransferFirstWeights(const LocalModel& model, Session& session, const Weights& weights,
-                            Clock::time_point end, bool lacks) {
+                            Clock::time_point end, bool needs_weights) {
   const auto founders = static_cast<uint32_t>(session.page().view_replicas.load());
   // Nobody can lack the weights if this founder is alone, or if all had to start with equal ones.
-  if (!lacks && (founders < 2 || model.plan.request.allow_different_init == 0)) return {};
+  if (!needs_weights && (founders < 2 || model.plan.request.allow_different_init == 0)) return {};
   bool has_come = false;
   // A founder that lacks the weights receives them into a spare buffer, the *stage*. Any other
   // offers its own, and the higher rank in the request below makes it a sender.
-  Parts parts =
-      lacks ? PartInto(model.stage(), &has_come) : Parts{{model.flat->size() * sizeof(float)}};
+  Parts parts = needs_weights ? PartInto(model.stage(), &has_come)
+                              : Parts{{model.flat->size() * sizeof(float)}};
   parts.read = [&](uint64_t, uint64_t offset, std::span<std::byte> to) {
     return model.flat->Read(weights, offset / sizeof(float),
                             {reinterpret_cast<float*>(to.data()), to.size() / sizeof(float)});
   };
-  // The transfer's id must be the same on all founders. It is the inverted id of this start (the
-  // *lineage*), because trainers use that id itself for their own transfer of state.
+  // The transfer's id must be the same on all founders. They share the id of their weights (the
+  // *lineage*), but trainers use that for their own transfer of state, so this one inverts it.
   const uint64_t lineage =
       model.plan.counts_steps() ? ReadReceived(session.step_page()).lineage : 0;
   const transfer::Request request = {.transfer_id = ~lineage,
                                      .replicas = std::max(founders, 2U),
-                                     .rank = lacks ? 0U : 1U,
+                                     .rank = needs_weights ? 0U : 1U,
                                      .patience_ms = kRendezvousTimeout.count()};
   const auto ends_wait = [&](const std::string& done) {
     session.progress().SetText(kForFirstWeights + done);
@@ -147,7 +149,7 @@ Status TransferFirstWeights(const LocalModel& model, Session& session, const Wei
   };
   Status status = Transfer(model.plan, request, ends_wait).Run(parts);
   if (session.progress().has_ended_wait()) return Interrupted();
-  if (!lacks) return {};  // whoever still lacks the weights joins later
+  if (!needs_weights) return {};  // whoever still lacks the weights joins later
   if (status.ok() && has_come) return model.TakeStaged(weights);
   if (status.code == WEIGHTMESH_REFUSED) return status;
   return Alone("the first weights did not arrive: " + status.message);
@@ -160,14 +162,14 @@ Status TransferFirstWeights(const LocalModel& model, Session& session, const Wei
 Status CopyFirstWeights(const LocalModel& model, Session* session, const Weights& weights,
                         WaitLimit limit, bool* must_join) {
   session->progress().SetText(kForFirstWeights);
-  bool has_lost = false;
-  Status status = DoCopyTasks(model, *session, weights, limit, &has_lost);
+  bool needs_weights = false;
+  Status status = DoCopyTasks(model, *session, weights, limit, &needs_weights);
   // The daemon is alive, but has ended the session (*cut it off*), because the run went on without
   // this replica. A forked child also finds the session gone, and must not join.
   *must_join = session->is_gone() && !session->channel().in_child() && session->is_cut_off();
   if (!status.ok() || !model.plan.streams()) return status;
-  status = TransferFirstWeights(model, *session, weights, limit.hard_end(), has_lost);
-  *must_join = status.code == WEIGHTMESH_ALONE;
+  status = TransferFirstWeights(model, *session, weights, limit.hard_end(), needs_weights);
+  *must_join = status.code == WEIGHTMESH_ALONE;  // the weights have not arrived
   // The outer optimizer starts from the new weights.
   return status.ok() ? model.ResetOuter(weights) : status;
 }

@@ -5,8 +5,15 @@
 // is *alone*: the trainer trains on, and later calls try to Rejoin. The daemon *cuts off* a replica
 // that has paused while the others trained on, and that one rejoins at once.
 //
-// A run *counts steps* if trainers report their step, so that the most trained weights win. A
-// request's `outside_steps` are those that do not count in this comparison.
+// `state_` is kAttached while the replica is in the run. `connector_` sets that through its
+// callback, as soon as the daemon accepts an attempt. Disconnect sets kAlone or the final kRefused.
+// A replica that is alone tries to rejoin only with `awaits_daemon_`, and not before
+// `next_rejoin_`.
+//
+// A run *counts steps* if trainers report their step. A join then keeps the most trained weights,
+// which may be the joiner's. A request's `outside_steps` were not taken with this run, and do not
+// count in that comparison. Its `lineage` names the weights of a run that the trainer has been in
+// before, and is otherwise 0.
 #include "client/src/entry/participation.h"
 
 #include <algorithm>
@@ -48,15 +55,16 @@ Status Participation::Enter(Entry entry, const weightmesh_options* options,
     status = Refused(status.message.substr(0, status.message.rfind("; training goes on alone")));
   }
   if (status.ok()) {
-    plan_.request.outside_steps = 0;
+    plan_.request.outside_steps = 0;  // its weights are now the run's, so a rejoin counts all steps
     joined->replicas = session_.page().view_replicas.load(std::memory_order_acquire);
   } else if (status.code != WEIGHTMESH_ALONE) {
     Disconnect(State::kRefused, status.message);
   } else {
     Disconnect(State::kAlone, status.message);
-    // `rounds()` shows that it has had a session. Without one, only counted steps can later tell
-    // whose weights should win.
-    if (plan_.counts_steps() || rounds() != nullptr) AwaitDaemon(/*at_once=*/false);
+    // A replica that has never been attached can come in later only if the run counts steps,
+    // because nothing else can then tell whose weights should win.
+    const bool has_been_attached = rounds() != nullptr;
+    if (plan_.counts_steps() || has_been_attached) AwaitDaemon(/*at_once=*/false);
   }
   return status;
 }
@@ -73,45 +81,52 @@ Status Participation::Enter(Entry entry, const weightmesh_options* options,
 Status Participation::EnterWithRetries(Entry entry, const Weights& weights,
                                        weightmesh_joined* joined) {
   const Clock::time_point deadline = StartLimit().end();
-  // This applies neither to an auxiliary run (`is_transfer`), nor to a trainer that has been in the
-  // run before (`lineage`).
-  const auto awaits_daemon = [this](const Status& status) {
+  // Whether there is no daemon, and MustJoin forbids to begin alone. That concerns neither a short
+  // auxiliary run beside the training (`is_transfer`), nor a trainer that has been in the run
+  // before.
+  const auto must_wait_for_daemon = [this](const Status& status) {
     return status.code == WEIGHTMESH_ALONE && plan_.request.is_transfer == 0 &&
            plan_.request.lineage == 0 && MustJoin();
   };
   for (;;) {
-    EntryAttempt last;
+    EntryAttempt attempt;  // has the daemon's reply to Found or Join, whichever came later
     Status status;
-    if (entry != Entry::kJoin) status = connector_.Found(weights, StartLimit(), &last, joined);
-    if (entry == Entry::kFoundOnly && !awaits_daemon(status)) return status;
-    const bool is_late =
-        last.reply == ReplyCode::kTooLate && (entry == Entry::kEither || entry == Entry::kYielding);
-    const bool was_left_behind = last.was_interrupted_by_run && entry != Entry::kFoundOnly;
+    if (entry != Entry::kJoin) status = connector_.Found(weights, StartLimit(), &attempt, joined);
+    if (entry == Entry::kFoundOnly && !must_wait_for_daemon(status)) return status;
+    const bool may_join_late = entry == Entry::kEither || entry == Entry::kYielding;
+    const bool is_late = attempt.reply == ReplyCode::kTooLate && may_join_late;
+    // The other founders have begun while this one was still copying their first weights.
+    const bool was_left_behind = attempt.was_interrupted_by_run && entry != Entry::kFoundOnly;
     if (entry == Entry::kJoin || is_late || was_left_behind) {
       AttachPlan plan = plan_;
       // A replica that *yields* claims none of its steps, so the run's weights always win.
       if (entry == Entry::kYielding) plan.request.outside_steps = plan.request.step;
-      status = Join(std::move(plan), weights, StartLimit(), &last, joined);
+      status = Join(std::move(plan), weights, StartLimit(), &attempt, joined);
       // From now on it only joins. In the other cases, the next attempt may still found the run.
       if (entry == Entry::kFound || !plan_.counts_steps()) entry = Entry::kJoin;
     }
+
+    // The rest decides whether to try again.
     const Clock::time_point now = Clock::now();
-    const bool is_not_ready = last.reply == ReplyCode::kNoRun || awaits_daemon(status) ||
-                              (last.was_interrupted_by_run && plan_.counts_steps());
+    const bool is_not_ready = attempt.reply == ReplyCode::kNoRun || must_wait_for_daemon(status) ||
+                              (attempt.was_interrupted_by_run && plan_.counts_steps());
     // The daemons may not know yet that this replica's predecessor of the same name has died.
     const bool name_may_come_free =
-        last.reply == ReplyCode::kNameInUse && last.joins && plan_.counts_steps();
+        attempt.reply == ReplyCode::kNameInUse && attempt.joins && plan_.counts_steps();
     if (status.ok() || !(is_not_ready || name_may_come_free)) return status;
-    const NextTry next = DecideNextTry(
-        is_not_ready ? WEIGHTMESH_RUN_NOT_READY : WEIGHTMESH_STALE_NEWS, {.elapsed = now - begun_});
+    const weightmesh_setback reason =
+        is_not_ready ? WEIGHTMESH_RUN_NOT_READY : WEIGHTMESH_STALE_NEWS;
+    const NextTry next = DecideNextTry(reason, {.elapsed = now - begun_});
     if (!next.again) return status;
-    if (now >= deadline && (last.was_interrupted_by_run || awaits_daemon(status))) {
+    if (now >= deadline) {
+      // These two failures become a timeout. After the code ALONE, the trainer would go on alone.
+      if (!attempt.was_interrupted_by_run && !must_wait_for_daemon(status)) return status;
       return {WEIGHTMESH_START_TIMEOUT, "the join did not end in time: " + status.message};
     }
-    if (now >= deadline) return status;
-    if (last.reply == ReplyCode::kNoRun && plan_.counts_steps())
+    if (attempt.reply == ReplyCode::kNoRun && plan_.counts_steps())
       session_.progress().SetText(status.message);
-    if (awaits_daemon(status)) session_.progress().SetText("waits for the daemon of its launcher");
+    if (must_wait_for_daemon(status))
+      session_.progress().SetText("waits for the daemon of its launcher");
     if (!PauseBeforeRetry(next.pause, deadline)) return Interrupted();
   }
 }
@@ -124,12 +139,13 @@ bool Participation::PauseBeforeRetry(Clock::duration pause, Clock::time_point de
   return true;
 }
 
+// One try to join. It may overwrite `weights` even if it fails, which `attempt` then says.
 Status Participation::Join(AttachPlan plan, const Weights& weights, WaitLimit limit,
-                           EntryAttempt* last, weightmesh_joined* joined) {
-  Status status = connector_.Join(std::move(plan), weights, limit, last, joined);
-  // The state that this replica offers to joiners (its *blob*) belongs to the weights that are
-  // gone.
-  if (last->has_taken_weights && plan_.counts_steps()) blob_.clear();
+                           EntryAttempt* attempt, weightmesh_joined* joined) {
+  Status status = connector_.Join(std::move(plan), weights, limit, attempt, joined);
+  // The *blob* is the state that this replica offers to joiners. It belongs to the weights that
+  // have just been replaced.
+  if (attempt->has_taken_weights && plan_.counts_steps()) blob_.clear();
   return status;
 }
 
@@ -170,6 +186,7 @@ bool Participation::Rejoin(const Weights& weights, weightmesh_round* result) {
   model_.flat->TouchUnfragmented(/*writes=*/true);
   AttachPlan plan = plan_;
   plan.request.start_timeout_ms = plan.rejoin_timeout_ms;
+  // The request gets the present step and lineage, by which the daemons choose whose weights win.
   if (plan.counts_steps()) model_.steps.DescribeReturn(&plan.request);
   const WaitLimit limit(begun, std::chrono::milliseconds(plan.rejoin_timeout_ms),
                         plan.rejoin_timeout_is_hard);
@@ -178,17 +195,19 @@ bool Participation::Rejoin(const Weights& weights, weightmesh_round* result) {
   const bool retries = plan.counts_steps() && session_.is_cut_off();
   weightmesh_joined joined = {};
   Status status;
-  EntryAttempt last;
+  EntryAttempt attempt;
   for (;;) {
-    status = Join(plan, weights, limit, &last, &joined);
-    const bool is_transient = last.reply == ReplyCode::kNoRun ||
-                              last.reply == ReplyCode::kNameInUse || last.was_interrupted_by_run;
+    status = Join(plan, weights, limit, &attempt, &joined);
+    const bool is_transient = attempt.reply == ReplyCode::kNoRun ||
+                              attempt.reply == ReplyCode::kNameInUse ||
+                              attempt.was_interrupted_by_run;
     if (status.ok() || !retries || !is_transient || limit.IsOver()) break;
     const NextTry next = DecideNextTry(WEIGHTMESH_STALE_NEWS, {.elapsed = Clock::now() - begun});
     if (!next.again || !PauseBeforeRetry(next.pause, limit.end())) break;
   }
-  result->rejoined = last.has_taken_weights ? 1 : 0;
-  if (status.ok() || result->rejoined != 0) plan_.request.outside_steps = 0;
+  result->rejoined = attempt.has_taken_weights ? 1 : 0;
+  const bool has_weights_of_run = status.ok() || result->rejoined != 0;
+  if (has_weights_of_run) plan_.request.outside_steps = 0;
   result->blob = joined.blob;
   result->blob_bytes = joined.blob_bytes;
   // The new session does not have this replica's blob yet.
@@ -244,7 +263,7 @@ Status Participation::Leave() {
   awaits_daemon_ = false;
   if (Status status = CheckAttached(); !status.ok()) return status;
   if (model_.global != nullptr) model_.global->Flush();
-  session_.link().Ring();
+  session_.link().Ring();  // wakes the daemon
   Status status =
       LeaveMesh(&session_.channel(), session_.page(),
                 kLeaveGrace + std::chrono::milliseconds(plan_.request.round_deadline_ms));

@@ -69,7 +69,7 @@ class Participation {
   Status EnterWithRetries(Entry entry, const Weights& weights, weightmesh_joined* joined);
   // Returns false if the trainer has ended the wait.
   bool PauseBeforeRetry(Clock::duration pause, Clock::time_point deadline);
-  Status Join(AttachPlan plan, const Weights& weights, WaitLimit limit, EntryAttempt* last,
+  Status Join(AttachPlan plan, const Weights& weights, WaitLimit limit, EntryAttempt* attempt,
               weightmesh_joined* joined);
   // The deadline of Enter. Progress restarts it, unless the user has given the timeout.
   WaitLimit StartLimit() const;

@@ -6,6 +6,10 @@
 // picks that job's most trained file, and marks the founders that *yield*, which means that they
 // give up their own weights.
 //
+// The daemons know only steps. Before this code runs, they have given all founders the weights with
+// the highest step, `run_step`. If the choice here differs from theirs, it sets `enters_again`, and
+// the founders enter the run once more without the weights that yield.
+//
 // A *job* is one training from its first step on, and has a number. Each start of it is a *run*,
 // and has a name. A file's `shared_step` is the last step at which its replica was in sync with the
 // others. A founder's `entered_step` is the step that it has told its daemon. A file is *quantized*
@@ -55,7 +59,7 @@ Holders Filter(Holders holders, Predicate holds) {
   return holders;
 }
 
-// Those that hold `what`. Weights of step 0 count as nothing.
+// Those that hold `what`. Weights of step 0 count as nothing, but a damaged file always counts.
 Holders Holding(const Holders& holders, weightmesh_holding what) {
   return Filter(holders, [what](const Holder& one) {
     return one.holds == what && (one.step > 0 || what == WEIGHTMESH_HOLDS_UNUSABLE);
@@ -72,7 +76,8 @@ bool HasFirst(const Holders& holders) {
   return std::ranges::any_of(holders, [](const Holder* one) { return one->is_first != 0; });
 }
 
-// Ranks the files of one job. The higher score has more training in it.
+// Ranks the files of one job. The higher score has more training in it, and of two equal ones the
+// later shared step wins.
 std::pair<uint64_t, uint64_t> TrainingScore(const Holder* one) {
   const uint64_t shared = std::min(one->shared_step, one->step);
   return {Discounted(*one, kLoneStepsPerSharedStep * shared + (one->step - shared)), shared};
@@ -95,14 +100,15 @@ Holders Undisputed(const Holders& files, const Holders& unusable) {
   const size_t votes = chosen.size() + OfJob(unusable, newest.job).size();
   // Whether the job of `one` disputes the choice. A rival with more votes always does. One with as
   // many, or with the first machine, does unless it may be the chosen job's own past.
-  const auto objects = [&](const Holder* one) {
-    if (one->job == newest.job || one->job == 0) return false;
+  const auto disputes = [&](const Holder* one) {
+    const bool is_job_unknown = one->job == 0;
+    if (one->job == newest.job || is_job_unknown) return false;
     const Holders rival = OfJob(files, one->job);
     const size_t rival_votes = rival.size() + OfJob(unusable, one->job).size();
     if (rival_votes > votes) return true;
     return !MayPrecede(rival, newest) && (rival_votes == votes || HasFirst(rival));
   };
-  if (std::ranges::any_of(files, objects) || std::ranges::any_of(unusable, objects)) return {};
+  if (std::ranges::any_of(files, disputes) || std::ranges::any_of(unusable, disputes)) return {};
   return chosen;
 }
 
@@ -116,8 +122,7 @@ Holders FilesOfJob(const Holders& files, const Holders& unusable) {
   return OfJob(of_run, undisputed.front()->job).empty() ? Holders{} : undisputed;
 }
 
-// When this runs, the daemons have already given all founders the weights with the highest step,
-// `run_step`. If the choice differs from theirs, the founders must enter the run again.
+// Serves one call of ChooseStart.
 class Chooser {
  public:
   Chooser(std::span<const Holder> founders, uint64_t run_step) : run_step_(run_step) {
@@ -132,7 +137,9 @@ class Chooser {
     const Holders loaded = ChosenByDaemons(Holding(all_, WEIGHTMESH_HOLDS_WEIGHTS));
     const Holders checkpoints = Holding(all_, WEIGHTMESH_HOLDS_CHECKPOINT);
     const auto is_later = [this](const Holder* one) { return one->step > run_step_; };
-    // Loaded weights win if the daemons have chosen them, and no checkpoint has a higher step.
+    // Loaded weights win if the daemons have chosen them, and no checkpoint has a higher step. If
+    // they have entered with a lowered step, Resume makes the founders enter again with the true
+    // one.
     if (!loaded.empty() && std::ranges::none_of(checkpoints, is_later)) {
       const Holders discounted = Filter(loaded, HasEnteredDiscounted);
       return discounted.empty() ? FollowDaemons(loaded.front()) : Resume(discounted);
@@ -148,7 +155,7 @@ class Chooser {
       return Refuse(WEIGHTMESH_NONE_USABLE, unusable);
     }
     const Holders named = Holding(all_, WEIGHTMESH_HOLDS_NAMED_FILE);
-    if (named.empty()) {
+    if (named.empty()) {  // at most loaded weights are left, which the daemons have not chosen
       const Holders weights = Holding(all_, WEIGHTMESH_HOLDS_WEIGHTS);
       return weights.empty() ? Begin(WEIGHTMESH_BEGIN, {}) : Resume(weights);
     }
@@ -167,6 +174,7 @@ class Chooser {
     if (std::ranges::any_of(asking, [&](const auto* one) { return one->starts_over != request; })) {
       return Refuse(WEIGHTMESH_WHICH_REQUEST, asking);
     }
+    // The founders whose file, usable or not, is of the job that this request has begun.
     const Holders begun = Filter(all_, [&](const Holder& one) {
       return one.started_over == request && one.holds != WEIGHTMESH_HOLDS_NOTHING &&
              one.holds != WEIGHTMESH_HOLDS_NAMED_FILE;
@@ -207,7 +215,8 @@ class Chooser {
     return choice;
   }
 
-  // Begins a new job from the weights of `givers`. All others give up theirs.
+  // Begins a new job from the weights of `givers`. All others give up theirs. Without givers, all
+  // yield, and `best` is simply the first founder.
   StartChoice Begin(weightmesh_start_verdict verdict, const Holders& givers) const {
     StartChoice choice = Make(verdict, givers.empty() ? all_[0] : givers[0], [&](const auto* one) {
       return std::ranges::find(givers, one) == givers.end();
@@ -241,14 +250,16 @@ StartChoice ChooseStart(std::span<const weightmesh_holder> founders, uint64_t ru
 }
 
 // How many steps of its file a replica may claim when it joins a run that already trains. The
-// weights with the most steps win, so only a file that continues this job claims any.
+// weights with the most steps win, so only a file that continues this job claims any. `run`
+// describes what the run has started from.
 uint64_t CountSteps(const weightmesh_holder& joiner, const weightmesh_holder& run) {
   const bool is_checkpoint = joiner.holds == WEIGHTMESH_HOLDS_CHECKPOINT;
   if (!is_checkpoint && joiner.holds != WEIGHTMESH_HOLDS_NAMED_FILE) return 0;
   // A file that the script has named counts only under the same run name. With a new name, the user
   // may be going back to an earlier file on purpose.
   const bool continues = joiner.job == run.job && (is_checkpoint || joiner.is_of_run != 0);
-  // A machine that has lost its file may have begun the run again before the others were back.
+  // A machine that has lost its file may have begun the run again from nothing before the others
+  // were back. Their files then still count, unless the user has asked to start over since.
   const bool was_begun_again = joiner.is_of_run != 0 && run.holds == WEIGHTMESH_HOLDS_NOTHING &&
                                (run.started_over == 0 || run.started_over == joiner.started_over);
   return continues || was_begun_again

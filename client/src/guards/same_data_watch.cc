@@ -52,7 +52,7 @@ constexpr double kEqualRatio = 1e-3;
 constexpr double kShareMin = 0.6;
 constexpr double kEvidenceMin = 4;
 constexpr double kLocalStepsEvidenceMin = 6;  // the common path bends more between rare syncs
-constexpr double kSwingingOwnFactor = 3;      // see VoteOnNoise
+constexpr double kSwingStrictness = 3;        // multiplies the unshared noise of a move that swings
 constexpr double kMeanShareRate = 0.1;        // the weight of one estimate in mean_share_
 constexpr uint32_t kShareMovesMin = 16;       // as kVoteMovesMin, for the test of shared noise
 
@@ -109,7 +109,7 @@ void SameDataWatch::See(size_t number, const SampledSync& sync) {
   auto& [first, last_moves, sums, noise, last_round] = session_.tensors[number];
   if (first.empty()) first.assign(sync.before.begin(), sync.before.end());
   last_moves.resize(first.size());
-  const float step = WireStep(options_.wire, sync);
+  const float wire_step = WireStep(options_.wire, sync);
   const float repeated = RepeatedShare(last_moves, sync);
   const uint32_t moved_before = sums.moved;
   for (size_t i = 0; i < first.size(); ++i) {
@@ -117,12 +117,13 @@ void SameDataWatch::See(size_t number, const SampledSync& sync) {
     const float move = now - sync.before[i];
     const float innovation = move - repeated * last_moves[i];
     last_moves[i] = move;
-    sums.distance += std::abs(sync.pulls[i]) / options_.alpha;
+    sums.distance += std::abs(sync.pulls[i]) / options_.alpha;  // a pull is alpha · distance
     sums.move += std::abs(move);
     sums.innovation += std::abs(innovation);
     sums.size += std::abs(now);
     // A weight counts as moved only if its innovation would be visible on the wire.
-    if (move == 0 || !SurvivesQuantization(options_.wire, step, now - innovation, now)) continue;
+    if (move == 0 || !SurvivesQuantization(options_.wire, wire_step, now - innovation, now))
+      continue;
     ++sums.moved;
     if (std::abs(now) > std::abs(first[i])) ++sums.growing;
   }
@@ -152,13 +153,14 @@ void SameDataWatch::Vote(const Sums& sums) {
 // ones counts only if almost all of its noise is shared, and the share has been low earlier in the
 // run.
 void SameDataWatch::VoteOnNoise(const SharedNoise::Estimate& estimate) {
-  // `has_differed_` stays true once the moving average `mean_share_` has been low.
   double share = estimate.share;
+  // `mean_share_` is a moving average over the whole run.
   if (estimate.has_noise) mean_share_ += kMeanShareRate * (std::max(share, 0.0) - mean_share_);
   // Without lockstep, the uneven first steps of a run lower the share, too.
-  has_differed_ |= mean_share_ < kShareMin && (options_.is_lockstep || !is_first_session());
-  if (!estimate.keeps_direction)
-    share = has_differed_ ? 1 - kSwingingOwnFactor * std::abs(1 - share) : 0;
+  const bool is_mean_reliable = options_.is_lockstep || !is_first_session();
+  has_seen_low_share_ |= mean_share_ < kShareMin && is_mean_reliable;
+  const bool swings = !estimate.keeps_direction;
+  if (swings) share = has_seen_low_share_ ? 1 - kSwingStrictness * std::abs(1 - share) : 0;
   session_.shares.push_back(std::clamp(share, 0.0, 1.0));
 }
 
@@ -173,6 +175,8 @@ bool SameDataWatch::JudgeDistance() {
   session_.suspicious_checks = ratio < kSuspiciousRatio ? session_.suspicious_checks + 1 : 0;
   ++session_.checks;
   if (!is_first_session()) return session_.suspicious_checks >= kLaterSuspiciousChecksMin;
+  // Without lockstep, replicas average weights of the same step only in their first rounds. So the
+  // first check decides alone if it is very clear.
   if (session_.checks == 1 && !options_.is_lockstep && ratio < kEqualRatio) return true;
   return session_.suspicious_checks >= kSuspiciousChecksMin;
 }
@@ -181,7 +185,7 @@ bool SameDataWatch::JudgeDistance() {
 // returns whether that is a finding. The limit is higher if the peers' weights may already contain
 // some of this replica's move (`echo`).
 bool SameDataWatch::JudgeNoise(const WatchedRound& round) {
-  const bool is_one_step = round.step == judged_step_ + 1;
+  const bool syncs_every_step = round.step == judged_step_ + 1;
   judged_step_ = round.step;
   std::vector<double>& shares = session_.shares;
   // The peers had not reached this step, so they cannot have seen this batch yet.
@@ -192,7 +196,7 @@ bool SameDataWatch::JudgeNoise(const WatchedRound& round) {
   shares.clear();
   session_.evidence =
       std::max(session_.evidence + median - std::lerp(kShareMin, 1.0, round.echo), 0.0);
-  return session_.evidence >= (is_one_step ? kEvidenceMin : kLocalStepsEvidenceMin);
+  return session_.evidence >= (syncs_every_step ? kEvidenceMin : kLocalStepsEvidenceMin);
 }
 
 // Ends the session if it has checked enough and has no suspicion, and schedules the next.

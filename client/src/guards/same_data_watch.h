@@ -96,9 +96,9 @@ class SameDataWatch {
   const SameDataOptions options_;
   Session session_;
   uint64_t rounds_ = 0;
-  uint64_t judged_step_ = 0;   // of the last JudgeNoise
-  double mean_share_ = 1;      // a moving average of the estimates
-  bool has_differed_ = false;  // that average has shown different batches
+  uint64_t judged_step_ = 0;         // of the last JudgeNoise
+  double mean_share_ = 1;            // a moving average of the estimates
+  bool has_seen_low_share_ = false;  // that average has shown different batches
   bool has_found_ = false;
   std::vector<float> scratch_;
 };

@@ -49,8 +49,10 @@ Status OperatorLink::Poll(weightmesh_requests* requests) {
   Send();
   if (!CanReport()) return {};
   const steering::Request request = steering::RequestWords(&session_.page()).Get();
+  // Every request asks for a checkpoint. The trainer gets its ticket, or 0 if it has answered that.
   requests->checkpoint = request.ticket > report_.answered ? request.ticket : 0;
   requests->stop = IsStopped(request) ? 1 : 0;
+  // Such a stop may wait for the script's own next checkpoint.
   requests->at_next_save = request.at_next_save ? requests->stop : 0;
   return {};
 }
@@ -58,7 +60,8 @@ Status OperatorLink::Poll(weightmesh_requests* requests) {
 // Whether a stop is in force. One that was answered with a failed write is void, so that the
 // trainer does not lose its model.
 bool OperatorLink::IsStopped(const steering::Request& request) const {
-  return request.stops && (request.ticket > report_.answered || report_.error.empty());
+  const bool has_write_failed = request.ticket <= report_.answered && !report_.error.empty();
+  return request.stops && !has_write_failed;
 }
 
 // Whether an operator has stopped the run although it had further steps to go after `step`.
@@ -96,8 +99,8 @@ Status OperatorLink::ReportCheckpoint(uint64_t request, uint64_t step, const cha
   return {};
 }
 
-// The next reported file holds only weights, and a restart goes on from the script's own checkpoint
-// of `step`.
+// For a script that resumes only from checkpoints that it writes itself. It says that the file of
+// the next ReportCheckpoint holds only weights, and that a restart goes on from `step` instead.
 Status OperatorLink::ReportResumeStep(uint64_t step) {
   if (Status status = participation_.CheckAttached(); status.code == WEIGHTMESH_INVALID) {
     return status;
@@ -122,6 +125,8 @@ Status OperatorLink::Tell(uint32_t fact, double value) {
 }
 
 // Counts a step of a trainer that lets the library schedule its syncs (it *follows a course*).
+// `run_step` is the step that all replicas share, `run_steps` the run's length or 0, and
+// `local_steps` the present interval between syncs.
 void OperatorLink::ReportStep(uint64_t run_step, uint64_t run_steps, uint64_t local_steps) {
   if (!follows_course_) meter_.Restart();  // the rounds so far were no training steps
   follows_course_ = true;
@@ -163,8 +168,9 @@ void OperatorLink::Send() {
   if (!CanReport()) return;
   steering::RequestWords words(&session_.page());
   // NoteReport sets that flag in the shared memory, which is new for each connection.
-  if (words.has_report() && !has_changed_) return;
-  if (!words.has_report()) {
+  const bool is_new_connection = !words.has_report();
+  if (!is_new_connection && !has_changed_) return;
+  if (is_new_connection) {
     report_.answered = 0;
     report_.effort = {.has_failed = report_.effort.has_failed};
     meter_.Restart();
@@ -175,7 +181,8 @@ void OperatorLink::Send() {
   report_.age_ms = std::chrono::duration_cast<std::chrono::milliseconds>(now - saved_at_).count();
   const Status status = session_.channel().Send(attach::MessageType::kTrainerReport,
                                                 steering::Encode(report_), now + kReportWait);
-  // The next round finds out why a daemon has hung up, and may join again at once.
+  // A daemon that takes no report in time counts as lost. One that has hung up is left to the next
+  // sync round, which finds out why, and may join again at once.
   if (!status.ok() && !session_.link().IsGone()) participation_.LoseDaemon(status.message);
 }
 

@@ -138,10 +138,11 @@ void Watches::AfterMix(const Weights& weights, const RoundDriver& rounds,
   if (rounding_watch_.has_value()) rounding_watch_->After(weights, rounds_mixed_);
   if (samples_turns() && has_ended_round) turn_sampler_->AfterMix(weights);
   WarnLater(model_.processor->TakeWarning());
-  // The remaining checks concern training. Within a consensus, the caller queues the warning above.
+  // The remaining checks concern training, and so not the rounds of a consensus.
   if (rounds.is_agreeing()) return;
   if (has_ended_round && has_pulled && !is_auto) WatchData(weights, *result, rounds.anomaly());
   if (result->pulls[WEIGHTMESH_ARRIVED] != 0) WatchReach(result->out_of_reach);
+  // The daemon names a waiter only in a run whose trainers report their steps.
   if (result->warning == nullptr && plan_.counts_steps()) Warn(NewWaiter(), result);
   if (result->warning != nullptr || queued_.empty() || !has_pulled) return;
   Warn(std::move(queued_.front()), result);
@@ -172,7 +173,8 @@ void Watches::WarnLater(std::string warning) {
     queued_.push_back(std::move(warning));
 }
 
-// These three return a warning, or "" if the user has been told already.
+// The three New methods return a warning, or "" if the user has been told already. Each remembers
+// what it has seen, so its result must not be discarded.
 std::string Watches::NewAnomaly(Anomaly anomaly) {
   const Clock::time_point now = Clock::now();
   const bool is_repeat = anomaly == last_anomaly_ && anomaly_seen_at_ > now - kAnomalyQuiet;
@@ -207,16 +209,16 @@ std::string Watches::NewWaiter() {
 }
 
 // Warns once if most weights stay out of reach. After a sudden distance the formats widen their
-// range within a few syncs, so single rounds are no cause for that.
+// range within a few syncs, so it judges the mean over a series of rounds. `out_of_reach` is the
+// share of the weights in this round.
 void Watches::WatchReach(double out_of_reach) {
   if (has_warned_of_reach_) return;
-  out_of_reach_ += out_of_reach;
-  ++rounds_of_reach_;
-  if (rounds_of_reach_ < std::max(kReachRoundsMin, kReachExchanges * plan_.request.fragments))
-    return;
-  const double share = out_of_reach_ / rounds_of_reach_;
-  out_of_reach_ = 0;
-  rounds_of_reach_ = 0;
+  out_of_reach_sum_ += out_of_reach;
+  ++rounds_summed_;
+  if (rounds_summed_ < std::max(kReachRoundsMin, kReachExchanges * plan_.request.fragments)) return;
+  const double share = out_of_reach_sum_ / rounds_summed_;
+  out_of_reach_sum_ = 0;
+  rounds_summed_ = 0;
   if (share <= kOutOfReachMax) return;
   has_warned_of_reach_ = true;
   WarnLater(std::to_string(std::lround(100 * share)) +
@@ -231,6 +233,7 @@ void Watches::WatchReach(double out_of_reach) {
 // the start of a run (its *first session*), and afterwards only a few rounds now and then.
 void Watches::WatchData(const Weights& weights, const weightmesh_round& round, Anomaly anomaly) {
   const bool has_watched = same_data_watch_.is_watching();
+  // A *pull* fetches one segment (slice) of the model from a peer.
   const double mixed_pulls = round.pulls[WEIGHTMESH_ARRIVED] * (1 - round.out_of_reach);
   const double share_min =
       same_data_watch_.is_first_session() ? kMixedShareAtStartMin : kMixedShareMin;

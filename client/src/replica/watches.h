@@ -56,8 +56,8 @@ class Watches {
   std::optional<RoundingWatch> rounding_watch_;  // only if weights are sent as int8
   std::optional<TurnSampler> turn_sampler_;      // only if each round carries the whole model
   uint64_t rounds_mixed_ = 0;
-  double out_of_reach_ = 0;  // the sum of that share over the last rounds_of_reach_ rounds
-  uint32_t rounds_of_reach_ = 0;
+  double out_of_reach_sum_ = 0;  // the sum of that share over the last rounds_summed_ rounds
+  uint32_t rounds_summed_ = 0;
   bool has_warned_of_reach_ = false;
   ShortfallCause last_shortfall_ = ShortfallCause::kNone;
   Anomaly last_anomaly_ = Anomaly::kNone;

@@ -16,7 +16,8 @@
 // - `newest_` and `previous_` are this replica's last two rounds, each with its snapshot's slot.
 // - `jump_guard_` learns the usual distance, and answers IsFar.
 // - `finding_` and `anomaly_` collect what this round has shown, for `jump_guard_` and the user.
-// - `training_moves_` exists only in a *consensus*, a series of rounds without training.
+// - `training_moves_` exists only in a *consensus*, a series of rounds without training. It has
+//   each segment's last move by training, and is empty if that could not be measured.
 #include "client/src/round/round_guard.h"
 
 #include <algorithm>
@@ -29,7 +30,8 @@ namespace weightmesh::client {
 
 // A round begins. The guard remembers the last two snapshots, to compare them if a segment is far.
 void RoundGuard::Published(const OwnRound& round) {
-  jump_guard_.BeginRound(round.step - std::min(round.step, newest_.step));
+  const uint64_t steps_since_last_round = round.step - std::min(round.step, newest_.step);
+  jump_guard_.BeginRound(steps_since_last_round);
   previous_ = newest_;
   newest_ = round;
   finding_ = JumpGuard::Finding::kCalm;
@@ -53,9 +55,10 @@ Status RoundGuard::Guard(const Weights& weights) {
   if (std::none_of(mixes_.begin(), mixes_.end(), is_suspect)) return {};
   if (Status status = model_.processor->FindNonFinite(weights, non_finite_); !status.ok())
     return status;
-  // By segment: the peer's values to take, and the own snapshot of those that are finite but far.
+  // By segment: the peer's values to take, and this replica's snapshot where it is finite but far
+  // from the peer. `distance` is the sum over the latter.
   std::vector<Delivery> replacements(mixes_.size());
-  std::vector<Delivery> own(mixes_.size());
+  std::vector<Delivery> own_far(mixes_.size());
   double distance = 0;
   for (size_t segment = 0; segment < mixes_.size(); ++segment) {
     if (!is_suspect(mixes_[segment])) continue;
@@ -63,25 +66,21 @@ Status RoundGuard::Guard(const Weights& weights) {
       replacements[segment] = deliveries_[segment];
       anomaly_ = Anomaly::kNotFinite;
     } else if (jump_guard_.IsFar(mixes_[segment].difference_squared)) {
-      own[segment] = OwnSnapshot(newest_, segment);
+      own_far[segment] = OwnSnapshot(newest_, segment);
       distance += mixes_[segment].difference_squared;
     }
   }
   const bool has_far_segments = distance != 0;
-  // One bad value of a gradient may leave NaN in some segments, and huge values in others.
+  // Two cases need no measurement. One bad value of a gradient may leave NaN in some segments, and
+  // huge values in others. And after a recent jump, the optimizer's momentum may repeat it.
   bool is_own_fault = anomaly_ != Anomaly::kNone || jump_guard_.is_quarantined();
   Status status;
   if (has_far_segments && !is_own_fault)
-    status = ExplainsDistance(own, distance, weights, &is_own_fault);
-  // The peers have jumped, so this undoes the mix of the far segments.
+    status = ExplainsDistance(own_far, distance, weights, &is_own_fault);
+  // The peers have jumped, so the own snapshot undoes the mix of the far segments.
   if (has_far_segments && !is_own_fault) {
-    finding_ = JumpGuard::Finding::kOtherIsFar;
-    for (size_t segment = 0; segment < own.size(); ++segment) {
-      if (own[segment].snapshot == nullptr) continue;
-      mixes_[segment].outcome = Outcome::kRefused;
-      jump_guard_.SeeFarSource(deliveries_[segment].key.round);
-    }
-    return status.ok() ? model_.processor->Replace(own, weights) : status;
+    RefuseFarSegments(own_far);
+    return status.ok() ? model_.processor->Replace(own_far, weights) : status;
   }
   // This replica is at fault. After a jump it takes every segment that has arrived, and after NaN
   // alone only the affected ones.
@@ -90,17 +89,33 @@ Status RoundGuard::Guard(const Weights& weights) {
     if (anomaly_ == Anomaly::kNone) anomaly_ = Anomaly::kJumped;
     if (status.ok()) status = WatchSources(weights);
   }
+  ChooseReplacements(/*takes_all=*/has_far_segments, &replacements);
+  return status.ok() ? model_.processor->Replace(replacements, weights) : status;
+}
+
+// Marks the segments in `own_far` as refused, because their sources have jumped.
+void RoundGuard::RefuseFarSegments(const std::vector<Delivery>& own_far) {
+  finding_ = JumpGuard::Finding::kOtherIsFar;
+  for (size_t segment = 0; segment < own_far.size(); ++segment) {
+    if (own_far[segment].snapshot == nullptr) continue;
+    mixes_[segment].outcome = Outcome::kRefused;
+    jump_guard_.SeeFarSource(deliveries_[segment].key.round);
+  }
+}
+
+// With `takes_all`, adds every segment that has arrived to `replacements`. It then updates the
+// distances of all segments that will be replaced.
+void RoundGuard::ChooseReplacements(bool takes_all, std::vector<Delivery>* replacements) {
   for (size_t segment = 0; segment < mixes_.size(); ++segment) {
-    if (has_far_segments && mixes_[segment].outcome == Outcome::kArrived) {
-      replacements[segment] = deliveries_[segment];
-    }
-    if (replacements[segment].snapshot == nullptr) continue;
+    Delivery& replacement = (*replacements)[segment];
+    if (takes_all && mixes_[segment].outcome == Outcome::kArrived)
+      replacement = deliveries_[segment];
+    if (replacement.snapshot == nullptr) continue;
     // A consensus, which runs rounds until all replicas are close, must not end with this one.
     mixes_[segment].difference_squared = std::numeric_limits<double>::infinity();
     // The segment no longer contains that training, so its move must not be blamed again.
     if (training_moves_.has_value() && !training_moves_->empty()) (*training_moves_)[segment] = 0;
   }
-  return status.ok() ? model_.processor->Replace(replacements, weights) : status;
 }
 
 // Describes a segment of this replica's own snapshot as if it had come from a peer.
@@ -110,8 +125,8 @@ Delivery RoundGuard::OwnSnapshot(const OwnRound& round, size_t segment) const {
 }
 
 // The squared distance of each of `segments` from this replica's snapshot of `round`. It uses a mix
-// with the weight 0, which changes nothing. The result stays empty if the previous snapshot is
-// gone.
+// with the weight 0, which changes nothing. In every call, one of the two sides is the previous
+// snapshot, so the result stays empty if that is gone.
 Status RoundGuard::Measure(const std::vector<Delivery>& segments, const OwnRound& round,
                            const Weights& weights, std::vector<double>* differences) {
   // The slot's word names the round that it holds now, which shows whether it has been reused.
@@ -178,8 +193,8 @@ Status RoundGuard::ExplainsDistance(const std::vector<Delivery>& far, double dis
 // sources move just as far, as after a rise of the learning rate. The JumpGuard then accepts such
 // moves.
 Status RoundGuard::WatchSources(const Weights& weights) {
-  // `jump_distances_` has the distance of each segment at the last jump, and counts if that was
-  // just now.
+  // `jump_distances_` has each segment's distance from its source at the last jump, or 0. It counts
+  // only if that jump (`jump_round_`) was in the previous round.
   std::vector<double> before = std::exchange(jump_distances_, std::vector<double>(mixes_.size()));
   if (jump_round_ != previous_.round) before.clear();
   jump_round_ = newest_.round;

@@ -65,6 +65,9 @@ class RoundGuard {
 
  private:
   Delivery OwnSnapshot(const OwnRound& round, size_t segment) const;
+  // The two outcomes of Guard: the peers are at fault, or this replica is.
+  void RefuseFarSegments(const std::vector<Delivery>& own_far);
+  void ChooseReplacements(bool takes_all, std::vector<Delivery>* replacements);
   // How far this replica has moved between its last two snapshots, in those `segments` or with null
   // in all. `*moves` stays empty if the older snapshot is overwritten.
   Status MeasureMoves(const std::vector<Delivery>* segments, const Weights& weights,

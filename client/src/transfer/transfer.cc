@@ -4,7 +4,7 @@
 //
 // 1. Each member hashes its parts into a *manifest* of sizes and checksums (ComputeManifest).
 // 2. The winner's manifest is sent first, as part 0. So on the wire, the trainer's part k is k + 1.
-// 3. Each member tells its daemon which parts differ from its own (Compare).
+// 3. Each member tells its daemon which parts differ from its own (ReportWantedParts).
 // 4. The daemons move those in *chunks*, through the slots of a shared-memory *window*. They give
 //    the trainer a *task* for each chunk: to Fill it, or to verify and Take it.
 //
@@ -28,6 +28,8 @@ namespace {
 
 using transfer::Report;
 
+// In tasks and reports, the manifest is this part, and the trainer's part k is k + 1.
+constexpr uint32_t kManifestPart = 0;
 // The daemon sends heartbeats, so one that says nothing for this long hangs.
 constexpr std::chrono::seconds kDaemonAnswerTime{60};
 // Damaged chunks are fetched again. After this many in a row, the damage is no accident.
@@ -91,7 +93,8 @@ Status PartsOf(const weightmesh_transfer& given, Parts* parts) {
   return CheckTransferField("sizes[]", std::ranges::max(parts->sizes), 0, transfer::kPartBytesMax);
 }
 
-// The Parts of a member that has one empty part, and receives the winner's into `stage`.
+// The Parts of a member that has one empty part, and receives the winner's into `stage`. It wants
+// that part only if the size fits, and sets `*has_come` then, before the bytes arrive.
 Parts PartInto(std::span<float> stage, bool* has_come) {
   Parts parts{.sizes = {0}};
   parts.wants = [=](uint64_t, uint64_t size) {
@@ -213,11 +216,12 @@ Status Transfer::Run(const Parts& parts) {
   return status;
 }
 
-// Does the daemon's tasks until its final reply.
+// Does the daemon's tasks until its final reply. Each is confirmed with kDone, or with kRejected if
+// its chunk must be fetched again.
 Status Transfer::DoTasks() {
-  PartHash filled;
-  PartHash taken;
-  uint64_t arrivals = 0;
+  PartHash filled;        // of the part that is being sent
+  PartHash taken;         // of the part that is being received
+  uint64_t arrivals = 0;  // how many chunks have been taken
   Status status = KeepAlive();
   if (status.ok()) status = ComputeManifest(&filled);
   for (int damaged = 0; status.ok() && damaged < kDamagedInARowMax;) {
@@ -232,7 +236,7 @@ Status Transfer::DoTasks() {
     std::memcpy(&task, payload.data(), sizeof task);
     const bool fits_window =
         task.slot < window_.size() / transfer::kSlotBytes && task.bytes <= transfer::kChunkBytes;
-    const bool is_manifest = task.part == 0;
+    const bool is_manifest = task.part == kManifestPart;
     const bool fits_parts = is_manifest ? task.bytes == std::span(own_manifest_).size_bytes()
                                         : task.part <= own_manifest_.size();
     if (!fits_window || !fits_parts) return StatusOfEnd("");
@@ -259,7 +263,7 @@ Status Transfer::DoTasks() {
     }
     if (status.ok()) status = Send({Report::Kind::kDone});
     // Once the manifest has been sent or received, this member can say which parts it wants.
-    if (status.ok() && is_manifest) status = Compare();
+    if (status.ok() && is_manifest) status = ReportWantedParts();
   }
   if (!status.ok()) return status;
   return Alone("data arrives damaged again and again: look for a faulty network card or memory");
@@ -272,7 +276,8 @@ Status Transfer::ReadPiece(uint64_t part, uint64_t offset) {
   return parts_->read(part, offset, piece_);
 }
 
-// Computes this member's manifest.
+// Computes this member's manifest. That also stands in for the winner's until one arrives, so the
+// winner itself finds no differences.
 Status Transfer::ComputeManifest(PartHash* hash) {
   own_manifest_.resize(parts_->sizes.size());
   for (size_t part = 0; part < own_manifest_.size(); ++part) {
@@ -290,13 +295,15 @@ Status Transfer::ComputeManifest(PartHash* hash) {
 // Copies the next bytes of a part into `chunk`. If the part no longer has the checksum of the
 // manifest, it is still sent, so that the receiver finds that out, too.
 Status Transfer::Fill(const transfer::Task& task, std::span<std::byte> chunk, PartHash* hash) {
-  if (task.part == 0) {
+  if (task.part == kManifestPart) {
     std::memcpy(chunk.data(), own_manifest_.data(), chunk.size());
     return {};
   }
   const uint64_t part = task.part - 1;
   for (size_t done = 0; done < chunk.size();) {
-    if (task.offset + done == 0 || piece_used_ == piece_.size()) {
+    // At the start of a part, `piece_` still holds bytes of another one.
+    const bool begins_part = task.offset + done == 0;
+    if (begins_part || piece_used_ == piece_.size()) {
       if (Status status = ReadPiece(part, task.offset + done); !status.ok()) return status;
     }
     const size_t bytes = std::min(chunk.size() - done, piece_.size() - piece_used_);
@@ -312,7 +319,7 @@ Status Transfer::Fill(const transfer::Task& task, std::span<std::byte> chunk, Pa
 // Passes a verified chunk to the trainer. The last one of a part must complete the part's checksum.
 Status Transfer::Take(const transfer::Task& task, std::span<const std::byte> chunk,
                       PartHash* hash) {
-  if (task.part == 0) {
+  if (task.part == kManifestPart) {
     std::ranges::copy(chunk, std::as_writable_bytes(std::span(winner_manifest_)).begin());
     return {};
   }
@@ -330,7 +337,7 @@ Status Transfer::Take(const transfer::Task& task, std::span<const std::byte> chu
 
 // Asks the trainer about each part that differs from the winner's, and tells the daemon the
 // answers.
-Status Transfer::Compare() {
+Status Transfer::ReportWantedParts() {
   Report report{Report::Kind::kCompared};
   for (uint32_t part = 0; part < own_manifest_.size(); ++part) {
     const uint64_t size = winner_manifest_[part].bytes;

@@ -76,7 +76,7 @@ class Transfer {
   Status Fill(const transfer::Task& task, std::span<std::byte> chunk, PartHash* hash);
   Status Take(const transfer::Task& task, std::span<const std::byte> chunk, PartHash* hash);
   // Tells the daemon which of the winner's parts this member wants.
-  Status Compare();
+  Status ReportWantedParts();
   // Reads the piece that begins at `offset` into piece_.
   Status ReadPiece(uint64_t part, uint64_t offset);
   Status Send(const transfer::Report& report);
