@@ -14,17 +14,18 @@
 //   that is NaN or implausibly large, all weights first return to the outer buffer.
 // - Which outer step each *part* gets, which is the part of one tensor in the fragment. An
 //   OuterRule chooses that from a few hundred *samples* of its values. They are taken at three
-//   times: after the previous round (History::left), at the publish (published_), and at the end of
-//   the round (now_).
+//   times: after the previous round (History::after_round), at the publish (at_publish_), and at
+//   the end of the round (at_round_end_).
 //
 // Before any access to the weights, `flat_->Touch` tells the trainer which range is read or
-// written.
+// written. Reset, Shift and TakeStaged keep the outer buffer and the samples consistent when
+// something other than training changes the weights.
 //
 // Other members: `in_flight_` is the fragment between Publish and Apply, and `move_` its move.
 // `histories_` has, for each fragment, its parts, the step of its last publish, and the steps
 // between the last two (`stride`). `outer_options_` holds the outer optimizer's settings, and
-// `steps_` the chosen outer step of each tensor. `ended_` is the fragment whose round has just
-// ended, for ShowTurn.
+// `outer_steps_` the chosen outer step of each tensor. `ended_` is the fragment whose round has
+// just ended, for ShowTurn.
 #include "client/src/model/fragment_stream.h"
 
 #include <algorithm>
@@ -58,14 +59,14 @@ FragmentStream::FragmentStream(const AttachPlan& plan, const ArenaLayout& arena,
   model_.wire = plan.request.wire;
   model_.arena = arena;
   histories_.resize(model_.fragments);
-  steps_.resize(model_.tensor_parameters.size());
+  outer_steps_.resize(model_.tensor_parameters.size());
   // Registers each fragment's parts with the OuterRule. A run without fragments also uses this
   // class, as one fragment, if it sends only the low bits of each weight (the formats mod4 and
   // mod8). Such a run has no outer step, so this loop does nothing there.
   for (uint32_t fragment = 0; fragment < plan.request.fragments; ++fragment) {
     History& history = histories_[fragment];
     history.parts = PartsOf(model_, fragment);
-    history.left.resize(CountSamples(history.parts));
+    history.after_round.resize(CountSamples(history.parts));
     history.first_part = rule_.tensors();
     for (const StreamPart& part : history.parts) {
       rule_.Add(plan.request.tensors[part.tensor].name, part.parameters);
@@ -116,7 +117,7 @@ void FragmentStream::Shift(uint64_t first, std::span<const float> before,
       for (uint32_t k = 0; k < SamplesOf(part.parameters); ++k) {
         const uint64_t place = part.first + SamplePlace(part.parameters, k);
         if (place < first || place >= first + after.size()) continue;
-        shift(place - first, &history.left[part.first_sample + k]);
+        shift(place - first, &history.after_round[part.first_sample + k]);
       }
     }
   }
@@ -124,19 +125,20 @@ void FragmentStream::Shift(uint64_t first, std::span<const float> before,
 
 // The weights equal the outer buffer, so its samples are the starting point of all fragments.
 void FragmentStream::SampleOuterBuffer() {
-  for (History& history : histories_) SampleOuterBuffer(history, &history.left);
+  for (History& history : histories_) SampleOuterBuffer(history, &history.after_round);
 }
 
 // Samples the outer buffer within one fragment.
 void FragmentStream::SampleOuterBuffer(const History& history, std::vector<float>* samples) const {
-  samples->resize(history.left.size());
+  samples->resize(history.after_round.size());
   for (const StreamPart& part : history.parts) {
     CopySamples(streamer_->outer_buffer() + part.first, part.parameters,
                 samples->data() + part.first_sample);
   }
 }
 
-// A joiner has received the run's model in the outer buffer. This makes it the weights.
+// A replica that joins receives the run's model into the outer buffer, which stage() lends it for
+// that. This makes it the weights.
 Status FragmentStream::TakeStaged(const Weights& weights) {
   flat_->Touch(flat_->all(), /*writes=*/true);
   const Status status = streamer_->Restore(weights);
@@ -169,7 +171,9 @@ Status FragmentStream::Publish(const SealKey& key, std::optional<uint64_t> step,
   if (is_normal) {
     if (step.has_value()) history.guard.EndRound(JumpGuard::Finding::kCalm, move_.squared);
   } else if (!is_clipped) {
-    // The guard counts these rejections. A move that recurs is real, and is then let through.
+    // A far move that recurs is real. The guard lets one through after a few rejections in a row,
+    // and kOtherIsFar is the finding by which it counts those, even though the move is this
+    // replica's.
     if (move_.is_finite) history.guard.EndRound(JumpGuard::Finding::kOtherIsFar, 0);
     *anomaly = move_.is_finite ? Anomaly::kJumped : Anomaly::kNotFinite;
     flat_->Touch(flat_->all(), /*writes=*/true);
@@ -177,7 +181,7 @@ Status FragmentStream::Publish(const SealKey& key, std::optional<uint64_t> step,
     SampleOuterBuffer();
     if (status.ok()) status = streamer_->Publish(fragment, key, weights, slot, &move_);
   }
-  return status.ok() ? Sample(weights, history, &published_) : status;
+  return status.ok() ? Sample(weights, history, &at_publish_) : status;
 }
 
 // Estimates from samples whether at least half of the fragment's squared move comes from weights
@@ -191,6 +195,7 @@ Status FragmentStream::DetectClipping(uint32_t fragment, const Weights& weights,
   for (const StreamPart& part : parts) {
     std::vector<float> before(SamplesOf(part.parameters));
     CopySamples(streamer_->outer_buffer() + part.first, part.parameters, before.data());
+    // CutSquared is the mean squared move per sample that pruning or clamping explains.
     squared += static_cast<double>(part.parameters) *
                CutSquared(before, std::span(published).subspan(part.first_sample, before.size()),
                           move_.tensors[part.tensor]);
@@ -202,7 +207,7 @@ Status FragmentStream::DetectClipping(uint32_t fragment, const Weights& weights,
 // Samples the trainer's weights in the fragment that was published last.
 Status FragmentStream::Sample(const Weights& weights, const History& history,
                               std::vector<float>* samples) {
-  samples->resize(history.left.size());
+  samples->resize(history.after_round.size());
   return samples->empty() ? Status{} : streamer_->Sample(weights, samples->data());
 }
 
@@ -214,24 +219,24 @@ void FragmentStream::ChooseSteps(const History& history, bool has_outer_step,
   // Without `has_begun`, the rule chooses plain averaging.
   options.has_begun &= has_outer_step;
   // The round was in flight for 1 / fragments of the local steps, but for at least one step. Only
-  // if that is a small share may its result replace the weights.
+  // if that is a small share may its result replace the weights. 0 local steps mean "unknown".
   const bool is_round_short =
       model_.fragments >= kReplacingFragmentsMin &&
       (options.local_steps == 0 || options.local_steps >= kReplacingFragmentsMin);
-  const uint64_t steps = std::max(history.stride, options.local_steps);
+  const uint64_t training_steps = std::max(history.stride, options.local_steps);
   for (size_t k = 0; k < history.parts.size(); ++k) {
     const StreamPart& part = history.parts[k];
     const auto samples_of_part = [&part](std::span<const float> samples) {
       return samples.subspan(part.first_sample, SamplesOf(part.parameters));
     };
     const bool is_trained = weights.untrained == nullptr || weights.untrained[part.tensor] == 0;
-    const TensorSight sight = {.left = samples_of_part(history.left),
-                               .published = samples_of_part(published_),
-                               .now = samples_of_part(now_),
+    const TensorSight sight = {.left = samples_of_part(history.after_round),
+                               .published = samples_of_part(at_publish_),
+                               .now = samples_of_part(at_round_end_),
                                .measure = move_.tensors[part.tensor],
-                               .steps = steps,
+                               .steps = training_steps,
                                .is_trained = is_trained};
-    OuterStep& step = steps_[part.tensor];
+    OuterStep& step = outer_steps_[part.tensor];
     step = rule_.Choose(history.first_part + k, options, sight);
     // `replaces` lets the round's result overwrite the weights (see kReplacingFragmentsMin).
     if (!is_round_short) step.replaces = 0;
@@ -239,7 +244,9 @@ void FragmentStream::ChooseSteps(const History& history, bool has_outer_step,
 }
 
 // Ends the round in flight: averages the peers' fragments (`deliveries`) into the weights with the
-// mixing weight `alpha`, and takes the outer step.
+// mixing weight `alpha`, and takes the outer step. Without `has_outer_step` it only averages.
+// `results` gets the outcome of each delivery, and `reach` counts the values that were too far from
+// this replica's for the formats mod4 and mod8 to decode.
 Status FragmentStream::Apply(std::span<const Delivery> deliveries, float alpha, bool has_outer_step,
                              const Weights& weights, std::span<SegmentMix> results,
                              ReachCount* reach) {
@@ -249,7 +256,7 @@ Status FragmentStream::Apply(std::span<const Delivery> deliveries, float alpha, 
   History& history = histories_[*in_flight_];
   flat_->Touch(flat_->Part(*in_flight_, model_.fragments), /*writes=*/true);
   in_flight_.reset();
-  Status status = Sample(weights, history, &now_);
+  Status status = Sample(weights, history, &at_round_end_);
   if (!status.ok()) return status;
   ChooseSteps(history, has_outer_step, weights);
   // The rule warns the user if this replica or a peer is distant, and so adds little to the run.
@@ -259,21 +266,22 @@ Status FragmentStream::Apply(std::span<const Delivery> deliveries, float alpha, 
   }
   // ShowTurn needs samples from before and after the outer step.
   ended_ = &history;
-  left_before_ = history.left;
+  before_training_ = history.after_round;
   SampleOuterBuffer(history, &outer_before_);
-  status = streamer_->Apply(deliveries, alpha, steps_, weights, results, reach);
+  status = streamer_->Apply(deliveries, alpha, outer_steps_, weights, results, reach);
   SampleOuterBuffer(history, &outer_after_);
-  return status.ok() ? Sample(weights, history, &history.left) : status;
+  return status.ok() ? Sample(weights, history, &history.after_round) : status;
 }
 
-// Passes samples of the round that has just ended to `watch`, which warns if the replicas train on
-// identical batches. It needs the *pull*, which is the replicas' average minus this replica's
-// published weights. The average is not stored, but follows from the outer buffer:
+// Passes samples of the last *turn* (a fragment's training and the round that follows it) to
+// `watch`, which warns if the replicas train on identical batches. It needs the *pull*, which is
+// the replicas' average minus this replica's published weights. The average is not stored, but
+// follows from the outer buffer:
 //
 //   outer_after = outer_before + rate · (average - outer_before)
 void FragmentStream::ShowTurn(const Weights& weights, SameDataWatch* watch) const {
   if (ended_ == nullptr) return;
-  std::vector<float> pulls = outer_after_;
+  std::vector<float> pulls(outer_after_.size());
   for (size_t k = 0; k < ended_->parts.size(); ++k) {
     const StreamPart& part = ended_->parts[k];
     // Buffers and frozen tensors say nothing about the batches.
@@ -282,14 +290,14 @@ void FragmentStream::ShowTurn(const Weights& weights, SameDataWatch* watch) cons
     const size_t count = SamplesOf(part.parameters);
     for (size_t i = part.first_sample; i < part.first_sample + count; ++i) {
       const float average_minus_outer =
-          (outer_after_[i] - outer_before_[i]) / steps_[part.tensor].rate;
-      pulls[i] = average_minus_outer - (published_[i] - outer_before_[i]);
+          (outer_after_[i] - outer_before_[i]) / outer_steps_[part.tensor].rate;
+      pulls[i] = average_minus_outer - (at_publish_[i] - outer_before_[i]);
     }
     const auto samples_of_part = [&](std::span<const float> all) {
       return all.subspan(part.first_sample, count);
     };
-    watch->See(ended_->first_part + k, {samples_of_part(left_before_), samples_of_part(published_),
-                                        samples_of_part(pulls)});
+    watch->See(ended_->first_part + k, {samples_of_part(before_training_),
+                                        samples_of_part(at_publish_), samples_of_part(pulls)});
   }
 }
 

@@ -74,15 +74,15 @@ class FragmentStream {
  private:
   // What the earlier rounds of one fragment have shown.
   struct History {
-    JumpGuard guard;                // knows how far the fragment usually moves
-    uint64_t step = 0;              // the step of its last publish
-    uint64_t stride = 0;            // the steps between its last two publishes
-    std::vector<StreamPart> parts;  // the parts of tensors that it consists of
-    size_t first_part = 0;          // the index of the first of them in rule_
-    std::vector<float> left;        // samples of the weights as its last round has left them
+    JumpGuard guard;                 // knows how far the fragment usually moves
+    uint64_t step = 0;               // the step of its last publish
+    uint64_t stride = 0;             // the steps between its last two publishes
+    std::vector<StreamPart> parts;   // the parts of tensors that it consists of
+    size_t first_part = 0;           // the index of the first of them in rule_
+    std::vector<float> after_round;  // samples of the weights as its last round has left them
   };
 
-  // Renews History::left of all fragments. Call it when the weights equal the outer buffer.
+  // Renews History::after_round of all fragments. Call it when the weights equal the outer buffer.
   void SampleOuterBuffer();
   void SampleOuterBuffer(const History& history, std::vector<float>* samples) const;
   // Finds out whether the fragment's change is mostly due to pruning or clamping. No bad batch does
@@ -90,7 +90,7 @@ class FragmentStream {
   Status DetectClipping(uint32_t fragment, const Weights& weights, bool* is_clipped);
   // Samples the weights of the fragment that was published last.
   Status Sample(const Weights& weights, const History& history, std::vector<float>* samples);
-  // Sets steps_ for the tensors of that fragment.
+  // Sets outer_steps_ for the tensors of that fragment.
   void ChooseSteps(const History& history, bool has_outer_step, const Weights& weights);
 
   const FlatWeights* const flat_;
@@ -103,15 +103,15 @@ class FragmentStream {
   std::vector<History> histories_;
   std::optional<uint32_t> in_flight_;  // the fragment that is published, but not applied yet
   // These describe that fragment.
-  Move move_;                     // how far it was from the outer buffer
-  std::vector<float> published_;  // samples of its weights at the publish
-  std::vector<float> now_;        // and at the end of the round
-  std::vector<OuterStep> steps_;  // by tensor
+  Move move_;                           // how far it was from the outer buffer
+  std::vector<float> at_publish_;       // samples of its weights at the publish
+  std::vector<float> at_round_end_;     // and at the end of the round
+  std::vector<OuterStep> outer_steps_;  // by tensor
   // For ShowTurn: the fragment of the round that has ended last, and samples of it.
   const History* ended_ = nullptr;
-  std::vector<float> left_before_;   // its weights before the local steps
-  std::vector<float> outer_before_;  // its outer buffer before the outer step
-  std::vector<float> outer_after_;   // and after it
+  std::vector<float> before_training_;  // its weights before the local steps
+  std::vector<float> outer_before_;     // its outer buffer before the outer step
+  std::vector<float> outer_after_;      // and after it
 };
 
 }  // namespace weightmesh::client

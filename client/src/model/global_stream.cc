@@ -13,11 +13,13 @@
 // passed.
 //
 // Call order: Prepare comes first. A replica that starts the run then calls Found and Open. A
-// joiner calls Open, FetchQuantized, Fetch and TakeGlobal. Step follows each training step. A
-// consensus is PauseUpdates and then RunConsensus.
+// *joiner*, which enters a run that already trains, calls Open, FetchQuantized, Fetch and
+// TakeGlobal. ChooseRegime and Step follow each training step. A consensus is PauseUpdates and then
+// RunConsensus. Close ends a connection to the daemon, and Open may then be called again.
 //
-// `model_` is g, and `plan_` holds the trainer's options. `worker_` exists only while there is a
-// connection to the daemon.
+// `model_` is g, and `plan_` holds the trainer's options. `worker_` exists only from Open to Close.
+// `budget_` limits the share of the training time that Step may spend on encoding and waiting. A
+// WaitLimit is a deadline that each NoteProgress moves, up to its hard_end().
 #include "client/src/model/global_stream.h"
 
 #include <algorithm>
@@ -81,7 +83,8 @@ Status GlobalStream::Set(weightmesh_streaming settings) {
   if (Status status = ReadOuterOptions(settings, &options); !status.ok()) return status;
   fixed_momentum_.reset();
   if (options.rate.has_value() || options.momentum.has_value()) {
-    const OuterStep step = OuterStepFor(options, 1);
+    // OuterStepFor fills in the default of a missing value, and has lead = momentum + rate - 1.
+    const OuterStep step = OuterStepFor(options, /*strength=*/1);
     // Owners compute m = momentum·m + a from the mean update a, and take the step a + lead·m.
     fixed_momentum_ = {.momentum = 1 + step.lead - step.rate, .lead = step.lead};
   }
@@ -94,17 +97,19 @@ std::span<float> GlobalStream::stage() {
   return model_.values();
 }
 
-// Starts a new global model from x. It also notes what is known so far about the *regime*, which is
-// whether the run is pretraining or fine-tuning.
+// Founds (starts) a new global model from x. It also notes what is known so far about the *regime*,
+// which is whether the run is pretraining or fine-tuning. Of several proposals the user's wins over
+// one that is detected or read from a checkpoint.
 Status GlobalStream::Found(const Weights& weights, uint64_t step) {
   if (Status status = updater_->Found(weights, step); !status.ok()) return status;
   if (plan_.regime == WEIGHTMESH_PRETRAINING)
     model_.ProposeRegime(global::Regime::kGivenPretraining);
   if (plan_.regime == WEIGHTMESH_FINE_TUNING)
     model_.ProposeRegime(global::Regime::kGivenFineTuning);
-  // Without the user's choice, weights that look randomly initialized at step 0 suggest
-  // pretraining.
-  is_fresh_ = plan_.regime == 0 && step == 0 && global::AreWeightsFresh(layout_, model_.values());
+  // Without the user's choice (0), weights that look randomly initialized at step 0 suggest
+  // pretraining. ChooseRegime acts on that, unless the script overwrites them first (NoteSet).
+  has_fresh_weights_ =
+      plan_.regime == 0 && step == 0 && global::AreWeightsFresh(layout_, model_.values());
   return {};
 }
 
@@ -114,7 +119,7 @@ void GlobalStream::ChooseRegime(uint64_t resumed) {
   // Open sets the flag only on a replica that starts the run. A joiner learns the regime from g.
   if (!std::exchange(chooses_regime_, false)) return;
   const auto lock = worker_->Lock();
-  if (is_fresh_ || resumed == WEIGHTMESH_PRETRAINING)
+  if (has_fresh_weights_ || resumed == WEIGHTMESH_PRETRAINING)
     model_.ProposeRegime(global::Regime::kPretraining);
   if (resumed == WEIGHTMESH_FINE_TUNING) model_.ProposeRegime(global::Regime::kFineTuning);
 }
@@ -131,8 +136,8 @@ Status GlobalStream::Open(GlobalWorker::Options options) {
     same_batch_detector_.See(reduction);
   };
   worker_ = std::make_unique<GlobalWorker>(&model_, std::move(options));
-  timed_out_at_ = UINT64_MAX;
-  stepped_at_ = Clock::now();
+  answered_at_timeout_.reset();
+  last_step_end_ = Clock::now();
   return worker_->Start();
 }
 
@@ -175,8 +180,9 @@ void GlobalStream::Flush() {
   while (!worker_->protocol().HasSentAll() && Await(lock, end, [] { return false; })) continue;
 }
 
-// Waits for a joiner's 8-bit copy of the model. `is_brief` then says whether its link is too slow
-// to wait for the exact state, too.
+// Waits for a joiner's 8-bit copy of the model, which also measures its link. `is_brief` then says
+// that the link is too slow to wait for the exact model and the optimizer's whole state. The joiner
+// then begins to train from the 8-bit copy.
 Status GlobalStream::FetchQuantized(WaitLimit* limit, ProgressCaller* progress, bool* is_brief) {
   const auto waits = [is_brief](const global::JoinProgress& join_progress) {
     *is_brief = join_progress.is_brief();
@@ -223,6 +229,8 @@ Status GlobalStream::TakeGlobal(const Weights& weights, uint64_t step) {
 }
 
 // Tells the schedule, the budget and the rate limiter of a training step that has just ended.
+// `measured_seconds` have passed since the last Step, of which the trainer has spent
+// `waited_seconds` waiting for other replicas.
 void GlobalStream::BeginStep(const Weights& weights, global::StepInputs inputs,
                              double measured_seconds, double waited_seconds) {
   const GlobalWorker::Traffic& traffic = worker_->traffic();
@@ -241,10 +249,13 @@ void GlobalStream::BeginStep(const Weights& weights, global::StepInputs inputs,
   worker_->set_rate_max(inputs.rate_max * budget_.TimeScale());
 }
 
-// The sync after one training step. It calls Advance once, and then may wait for more outer steps:
-// - It must wait if the run would otherwise end with too few syncs.
-// - It may wait for a late outer step, but only within its time budget.
+// The sync after one training step. It calls Advance once. It may then wait for more outer steps,
+// and calls Advance after each wait:
+// - It must wait if the run would otherwise end with too few syncs (IsOverdue).
+// - It may wait for a late outer step (IsLate), but only within its time budget.
 // - It never waits if it is joining, or is left out of the syncs for its slow link.
+// `is_behind` says whether another replica is further in the training. `found` gets the work that
+// was done and any problem to warn of, and the time of the waits is added to `result`.
 Status GlobalStream::Step(const Weights& weights, global::StepInputs inputs,
                           const std::function<bool()>& is_behind, const EndsWait& ends_wait,
                           global::Progress* found, weightmesh_round* result) {
@@ -252,28 +263,29 @@ Status GlobalStream::Step(const Weights& weights, global::StepInputs inputs,
   const Clock::time_point begun = Clock::now();
   const global::Context& context = worker_->protocol().context();
   global::Schedule& schedule = updater_->schedule();
-  BeginStep(weights, inputs, Seconds(begun - stepped_at_).count(), result->wait_seconds);
+  BeginStep(weights, inputs, Seconds(begun - last_step_end_).count(), result->wait_seconds);
 
   global::Progress progress;
-  double pass_seconds = 0;
-  uint64_t answered = UINT64_MAX;  // how many own updates have had their outer step
-  Clock::time_point wait_ends;
+  double pass_seconds = 0;           // spent in Advance, as opposed to waiting
+  std::optional<uint64_t> answered;  // how many own updates have had their outer step
+  Clock::time_point answer_deadline;
   for (bool goes_on = true; goes_on;) {
     const Clock::time_point now = Clock::now();
     if (Status status = Advance(lock, weights, &progress); !status.ok()) return status;
     pass_seconds += Seconds(Clock::now() - now).count();
-    // The others may in turn be waiting for this replica's next step, so each wait has a timeout.
-    // After a timeout, it does not wait again until another update has been answered.
+    // The others may in turn be waiting for this replica's next step, so each wait has a timeout,
+    // which every answer restarts. After a timeout, neither this call nor a later one waits until
+    // another update has been answered.
     if (answered != context.counts.settled_updates) {
       answered = context.counts.settled_updates;
-      wait_ends = After(now, context.ReplyTimeout());
+      answer_deadline = After(now, context.ReplyTimeout());
     }
-    if (now >= wait_ends) timed_out_at_ = answered;
+    if (now >= answer_deadline) answered_at_timeout_ = answered;
+    const bool has_timed_out = answered_at_timeout_ == answered;
     // may_update() is false while the replica joins, or has run ahead of replicas that wait.
-    if (!context.may_update() || context.is_left_out() || timed_out_at_ == answered) break;
-    // IsOverdue is the first case above, and IsLate the second. A replica that is behind the
-    // others, or that they await in a consensus, is never overdue, because waiting would delay it
-    // further.
+    if (!context.may_update() || context.is_left_out() || has_timed_out) break;
+    // A replica that is behind the others, or that they await in a consensus, is never overdue,
+    // because waiting would delay it further.
     if (schedule.IsOverdue(is_behind() || context.is_awaited())) {
       goes_on = Await(lock, Clock::time_point::max(), ends_wait);
     } else if (budget_.is_waiting_worthwhile() && schedule.IsLate()) {
@@ -286,8 +298,8 @@ Status GlobalStream::Step(const Weights& weights, global::StepInputs inputs,
   worker_->set_bits(schedule.bits());
   // One sync passes over each parameter twice, to encode its update and to apply its outer step.
   schedule.NoteCost(pass_seconds, progress.parameters / 2);
-  stepped_at_ = Clock::now();
-  const double sync_seconds = Seconds(stepped_at_ - begun).count();
+  last_step_end_ = Clock::now();
+  const double sync_seconds = Seconds(last_step_end_ - begun).count();
   budget_.EndSync(sync_seconds);
   result->wait_seconds += sync_seconds - pass_seconds;
   *found = progress;
@@ -302,7 +314,8 @@ void GlobalStream::PauseUpdates() {
 }
 
 // Sends an update of every segment, and waits until all members have the same result, the consensus
-// fails, or time runs out. Each sign of progress extends the time limit.
+// fails, or time runs out. Each sign of progress extends the time limit. A failure has the code
+// ALONE. `anomaly` says whether x was unusable, as after a NaN, and was replaced by g.
 Status GlobalStream::RunConsensus(const Weights& weights, const ConsensusPlan& plan,
                                   WaitLimit* limit, const EndsWait& ends_wait, Anomaly* anomaly) {
   using State = global::ConsensusExchange::State;
@@ -313,8 +326,8 @@ Status GlobalStream::RunConsensus(const Weights& weights, const ConsensusPlan& p
   global::Progress progress;
   Status status;
   // The network thread raises this counter with each message that belongs to the consensus.
-  const uint64_t& awaited = protocol.context().counts.awaited_messages;
-  uint64_t seen = UINT64_MAX;
+  const uint64_t& messages = protocol.context().counts.awaited_messages;
+  uint64_t messages_seen = UINT64_MAX;  // so that the start counts as progress
   // An overloaded daemon extends the deadline, but never beyond the hard limit.
   const auto end = [&] {
     return std::min(After(limit->end(), protocol.context().OverloadAllowance()), limit->hard_end());
@@ -323,11 +336,12 @@ Status GlobalStream::RunConsensus(const Weights& weights, const ConsensusPlan& p
   while (true) {
     status = Advance(lock, weights, &progress);
     if (!status.ok() || !goes_on || protocol.consensus().state() != State::kOpen) break;
-    if (awaited != seen) limit->NoteProgress();
-    seen = awaited;
+    if (messages != messages_seen) limit->NoteProgress();
+    messages_seen = messages;
     goes_on = Await(lock, end(), ends_wait);
   }
-  // Results may have arrived while the lock was released. This last call keeps the lock.
+  // Advance releases the lock for its arithmetic, and more results may have arrived meanwhile. This
+  // last call keeps the lock, so that x has all results when the consensus ends.
   if (status.ok()) status = updater_->Advance(protocol, weights, &progress);
   const State state = protocol.consensus().state();
   updater_->EndConsensus(protocol);
@@ -343,7 +357,8 @@ std::unique_lock<std::mutex> GlobalStream::LockIfOpen() {
 }
 
 // Whether a checkpoint should hold g. It holds x instead if the replica trains alone or has no
-// exact g, or if the script has just loaded weights.
+// exact g (see HasCompany). It also does so while x has changes that g must still get: weights that
+// the script has loaded, or training from one side of a network partition.
 bool GlobalStream::IsWorthSaving() {
   if (worker_ == nullptr || updater_->HasUnsentLoadOrMerge()) return false;
   const auto lock = worker_->Lock();
@@ -380,7 +395,8 @@ void GlobalStream::Read(uint64_t first, std::span<float> to) {
 }
 
 // Swaps g into the trainer's weights so that the script can save it, and keeps x in swapped_out_. A
-// call with `is_shown` false swaps x back.
+// call with `is_shown` false swaps x back. The method is_shown() gives the present state, which is
+// whether swapped_out_ is filled. If g is not worth saving, the weights stay as they are.
 Status GlobalStream::Show(const Weights& weights, bool is_shown) {
   global::Passes passes = updater_->PassesOn(weights);
   if (is_shown == this->is_shown()) return {};
@@ -428,17 +444,18 @@ void GlobalStream::Describe(steering::Effort* effort) {
 void GlobalStream::NoteSet(const uint8_t* tensors) {
   constexpr uint32_t kQuietSteps = 32;
   updater_->NoteSet(tensors);
-  is_fresh_ = false;
+  has_fresh_weights_ = false;
   if (tensors == nullptr) return;
   const bool names_none = std::all_of(tensors, tensors + plan_.request.tensors.size(),
                                       [](uint8_t is_named) { return is_named == 0; });
-  if (names_none) quiet_steps_ = kQuietSteps;
+  if (names_none) same_batch_quiet_steps_ = kQuietSteps;
 }
 
-// Returns true once if the replicas were found to train on identical batches.
+// Returns true once if the replicas were found to train on identical batches. It is called after
+// each training step, and so also counts down the steps for which NoteSet suppresses that.
 bool GlobalStream::TakeSameBatches() {
-  if (quiet_steps_ > 0) --quiet_steps_;
-  if (worker_ == nullptr || quiet_steps_ > 0) return false;
+  if (same_batch_quiet_steps_ > 0) --same_batch_quiet_steps_;
+  if (worker_ == nullptr || same_batch_quiet_steps_ > 0) return false;
   const auto lock = worker_->Lock();
   return same_batch_detector_.TakeDetection();
 }

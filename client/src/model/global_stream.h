@@ -28,6 +28,7 @@
 #include <cstdint>
 #include <functional>
 #include <memory>
+#include <optional>
 #include <span>
 #include <vector>
 
@@ -148,20 +149,22 @@ class GlobalStream {
   const global::Layout layout_;
   global::GlobalModel model_{&layout_};
   global::SameBatchDetector same_batch_detector_;
-  uint32_t quiet_steps_ = 0;  // for this many more steps, identical batches are not reported
+  // For this many more steps, identical batches are not reported.
+  uint32_t same_batch_quiet_steps_ = 0;
   std::unique_ptr<Coder> coder_;
   std::unique_ptr<global::Updater> updater_;
   std::vector<float> swapped_out_;  // x, while g is shown
 
   // True on a replica that has started the run, from Open until the first ChooseRegime.
   bool chooses_regime_ = false;
-  bool is_fresh_ = false;  // the run began with new weights, and the script has not set them since
+  // The run began with newly initialized weights, and the script has not set them since.
+  bool has_fresh_weights_ = false;
   // The user's outer optimizer, if Set has been given a rate or a momentum.
   std::optional<global::FixedMomentum> fixed_momentum_;
-  // When the last Step ended.
-  Clock::time_point stepped_at_;
+  Clock::time_point last_step_end_;
   SyncTimeBudget budget_;
-  uint64_t timed_out_at_ = UINT64_MAX;  // Counters::settled_updates when a wait last timed out
+  // How many own updates had been answered when a wait in Step last timed out, if one has.
+  std::optional<uint64_t> answered_at_timeout_;
   std::unique_ptr<GlobalWorker> worker_;
 };
 

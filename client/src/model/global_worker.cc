@@ -18,14 +18,17 @@
 // `doorbell_`.
 //
 // State of the mailbox thread:
-// - `sent_bytes_` has one entry for each slot, so its size is the number of slots. `free_slots_`
-//   lists those without a datagram in flight.
+// - `sent_bytes_` has one entry for each outgoing slot, so its size is the number of those.
+//   `free_slots_` lists the ones without a datagram in flight.
 // - `inbound_` and `outbound_` enforce the bandwidth limit. Spend charges bytes, and is_open() says
 //   whether more may pass. `arrived_` holds the datagrams that wait for `inbound_`.
-// - `datagram_bytes_` has the recommended size for each peer. `last_reader_` is the peer that has
+// - `datagram_bytes_` has the recommended size for each peer. `last_receiver_` is the peer that has
 //   most recently confirmed a datagram.
-// - `served_at_` is the last run of Serve, and `flushed_at_` the last at which datagrams of any
-//   size could leave.
+// - `served_at_` is the last run of Serve.
+//
+// Each datagram has a fixed cost. So while the reducers are busy, one that is not full *lingers*
+// for a moment, and more outer steps can join it. That moment counts from `linger_began_at_`, the
+// last time at which datagrams of any size could leave.
 #include "client/src/model/global_worker.h"
 
 #include <poll.h>
@@ -62,7 +65,8 @@ constexpr double kLingerSeconds = 0.03;
 constexpr double kLingerSteps = 0.125;
 constexpr std::chrono::seconds kMailReportInterval{1};
 
-// The daemon needs one slot for each replica, and keeps a third of the slots free.
+// The number of slots in each of the two directions. The daemon needs one for each replica, and
+// keeps a third of them free.
 uint32_t SlotsFor(uint64_t replicas, uint64_t slot_bytes) {
   const uint64_t slots =
       std::clamp(kMailboxBytesWanted / 2 / slot_bytes, replicas * 3 / 2, kSlotsPerPeer * replicas);
@@ -86,7 +90,7 @@ GlobalWorker::GlobalWorker(global::GlobalModel* model, Options options)
     protocol_.BeginQuantizedJoin();
 }
 
-// Any error in `status_` ends the mailbox thread's loop.
+// Stops the threads. The mailbox thread's loop ends at any error in `status_`, so this sets one.
 GlobalWorker::~GlobalWorker() {
   {
     const auto lock = Lock();
@@ -105,6 +109,7 @@ Status GlobalWorker::Start() {
   Status status = OpenMailbox(options_.replicas, &news);
   if (status.ok()) status = Serve(news);
   try {
+    // Thread 0 serves the mailbox, and the others are the reducers.
     for (uint32_t k = 0; status.ok() && k <= options_.reducers; ++k) {
       threads_.emplace_back(&GlobalWorker::RunThread, this,
                             k == 0 ? &GlobalWorker::ServeMailbox : &GlobalWorker::Reduce);
@@ -128,10 +133,11 @@ void GlobalWorker::NotifyProgress() {
 }
 
 // Whether datagrams that are not full should wait a moment, because more outer steps are coming.
-bool GlobalWorker::Lingers() {
+bool GlobalWorker::ShouldLinger() {
   const double seconds =
       std::min(kLingerSeconds, kLingerSteps * protocol_.context().trainer.step_seconds);
-  return reducers_.is_busy() && Clock::now() < flushed_at_ + std::chrono::duration<double>(seconds);
+  return reducers_.is_busy() &&
+         Clock::now() < linger_began_at_ + std::chrono::duration<double>(seconds);
 }
 
 // The frame of every background thread. When one ends, the reducers and the trainer are told.
@@ -201,7 +207,9 @@ void GlobalWorker::ServeMailbox() {
 // 1. Without the lock, it parses the datagrams that have arrived.
 // 2. With the lock, it gives them to the protocol, and takes the datagrams to send.
 // 3. Without the lock, it serializes those.
-// `notes` and `datagrams` have one element for each datagram, the incoming ones first.
+// `notes` and `datagrams` have one element for each datagram, the incoming ones first. A damaged
+// one is empty in `datagrams`. At the end all notes go to the daemon, which frees the slots of the
+// incoming datagrams, and sends the outgoing ones.
 Status GlobalWorker::Serve(const Mailbox::News& news) {
   using Kind = mail::Note::Kind;
   std::vector<mail::Note> notes;
@@ -229,18 +237,10 @@ Status GlobalWorker::Serve(const Mailbox::News& news) {
   if (news.membership.has_value()) protocol_.SetMembership(*news.membership);
   tick_seconds_ = global::Protocol::kTickSeconds * protocol_.context().TimerSlowdown();
   // The link's rate is measured only over the time in which datagrams are in flight.
-  if (free_slots_.size() < sent_bytes_.size()) unmeasured_seconds_ += pause.count();
+  const bool were_any_in_flight = free_slots_.size() < sent_bytes_.size();
+  if (were_any_in_flight) unmeasured_seconds_ += pause.count();
   for (const mail::Note& note : news.notes) {
-    if (note.kind != Kind::kSent) continue;
-    protocol_.Sent(note.slot);
-    free_slots_.push_back(note.slot);
-    last_reader_ = note.peer;
-    datagram_bytes_[note.peer] = note.bytes;  // the size that the daemon recommends for that link
-    const double kept = std::exp(-unmeasured_seconds_ / kRateSeconds);
-    traffic_.recent_seconds = kept * traffic_.recent_seconds + unmeasured_seconds_;
-    unmeasured_seconds_ = 0;
-    traffic_.recent_bytes = kept * traffic_.recent_bytes + sent_bytes_[note.slot];
-    traffic_.bytes_sent += sent_bytes_[note.slot];
+    if (note.kind == Kind::kSent) OnSent(note);
   }
   // The protocol calls this between two messages, so that the trainer need not wait for all of
   // them.
@@ -252,14 +252,13 @@ Status GlobalWorker::Serve(const Mailbox::News& news) {
     traffic_.bytes_received += notes[k].bytes;
     if (datagrams[k].has_value()) protocol_.Receive(notes[k].peer, *datagrams[k], yield_lock);
   }
-  const size_t first_sent = notes.size();
+  const size_t incoming = notes.size();
   TakeDatagrams(&notes, &datagrams);
   reducers_.Wake();
-  // A datagram has arrived, which may be what the trainer waits for.
-  if (first_sent != 0) NotifyProgress();
+  if (incoming != 0) NotifyProgress();  // the trainer may be waiting for one of them
   lock.unlock();
 
-  for (size_t k = first_sent; k < notes.size(); ++k) {
+  for (size_t k = incoming; k < notes.size(); ++k) {
     mail::Note& note = notes[k];
     const uint32_t bytes =
         global::WriteDatagram(*datagrams[k], options_.lineage, mailbox_.Slot(note.slot));
@@ -269,6 +268,20 @@ Status GlobalWorker::Serve(const Mailbox::News& news) {
     note.bytes = bytes;
   }
   return mailbox_.Send(notes);
+}
+
+// The daemon has sent a datagram, so its slot is free. Its bytes and the time in flight since the
+// last such note (`unmeasured_seconds_`) enter two decaying sums, whose ratio is the link's rate.
+void GlobalWorker::OnSent(const mail::Note& note) {
+  protocol_.Sent(note.slot);
+  free_slots_.push_back(note.slot);
+  last_receiver_ = note.peer;
+  datagram_bytes_[note.peer] = note.bytes;  // the size that the daemon recommends for that link
+  const double kept = std::exp(-unmeasured_seconds_ / kRateSeconds);
+  traffic_.recent_seconds = kept * traffic_.recent_seconds + unmeasured_seconds_;
+  unmeasured_seconds_ = 0;
+  traffic_.recent_bytes = kept * traffic_.recent_bytes + sent_bytes_[note.slot];
+  traffic_.bytes_sent += sent_bytes_[note.slot];
 }
 
 // Appends the protocol's outgoing datagrams, as many as the free slots and the bandwidth limit
@@ -286,11 +299,13 @@ void GlobalWorker::TakeDatagrams(std::vector<mail::Note>* notes,
                       mailbox_.Slot(0).size());
   };
   const global::Outbox::Limits limits = {
-      .datagrams = slots_per_peer, .bytes = bytes_for_peer, .wants_full = Lingers()};
-  if (!limits.wants_full) flushed_at_ = served_at_;
-  // posted_bytes() counts all bytes ever queued. At `full_at_` there may be another full datagram.
-  full_at_ = protocol_.context().outbox.posted_bytes() + limits.bytes(last_reader_);
+      .datagrams = slots_per_peer, .bytes = bytes_for_peer, .wants_full = ShouldLinger()};
+  if (!limits.wants_full) linger_began_at_ = served_at_;
+  // posted_bytes() counts all bytes ever queued. When it has grown by one datagram's size, there
+  // may be a full one, and a reducer wakes this thread. The last receiver's size stands for all.
+  posted_bytes_to_wake_ = protocol_.context().outbox.posted_bytes() + limits.bytes(last_receiver_);
   for (; !free_slots_.empty() && outbound_.is_open(); free_slots_.pop_back()) {
+    // The result is the receiver and the datagram. The slot's number identifies it until OnSent.
     auto taken = protocol_.TakeDatagram(free_slots_.back(), limits);
     if (!taken.has_value()) break;
     uint32_t bytes = global::kDatagramHeaderBytes;
@@ -331,7 +346,7 @@ Status GlobalWorker::Report() {
 // steps are coming and too few bytes have been queued to fill a datagram.
 void GlobalWorker::Reduce() {
   reducers_.Run([this] {
-    if (Lingers() && protocol_.context().outbox.posted_bytes() < full_at_) return;
+    if (ShouldLinger() && protocol_.context().outbox.posted_bytes() < posted_bytes_to_wake_) return;
     Wake();
     NotifyProgress();
   });

@@ -101,6 +101,8 @@ class GlobalWorker {
   void ServeMailbox();
   // One iteration of ServeMailbox: passes arrived datagrams to the protocol, and sends its output.
   Status Serve(const Mailbox::News& news);
+  // Frees the slot of a datagram that the daemon has sent, and measures the link by it.
+  void OnSent(const mail::Note& note);
   // Appends as many outgoing datagrams as the free slots and the bandwidth limit allow.
   void TakeDatagrams(std::vector<mail::Note>* notes,
                      std::vector<std::optional<global::Datagram>>* datagrams);
@@ -110,7 +112,7 @@ class GlobalWorker {
   // Wakes the trainer if it waits in Await.
   void NotifyProgress();
   // Whether a datagram that is not full should wait for the outer steps being computed.
-  bool Lingers();
+  bool ShouldLinger();
 
   const Options options_;
   const global::Layout& layout_;
@@ -124,7 +126,7 @@ class GlobalWorker {
   std::vector<uint32_t> sent_bytes_;  // by slot: the size of its datagram
   std::vector<uint32_t> free_slots_;
   std::map<global::PeerId, size_t> datagram_bytes_;  // by peer: the size that the daemon recommends
-  global::PeerId last_reader_ = 0;                   // the receiver of the last confirmed datagram
+  global::PeerId last_receiver_ = 0;                 // the receiver of the last confirmed datagram
   // These two enforce the user's bandwidth limit.
   global::RateCap outbound_;
   global::RateCap inbound_;
@@ -141,9 +143,9 @@ class GlobalWorker {
   bool has_progress_ = false;  // the protocol may have made progress since the last Await
   global::Protocol protocol_;
   Reducers reducers_{&protocol_, &mutex_, options_.on_reduced};
-  Clock::time_point flushed_at_ = begun_;  // when datagrams of any size could last leave
+  Clock::time_point linger_began_at_ = begun_;  // when datagrams of any size could last leave
   // A reducer that lingers wakes the mailbox's thread only once this many bytes have been queued.
-  uint64_t full_at_ = 0;  // the Outbox::posted_bytes at which a datagram may be full
+  uint64_t posted_bytes_to_wake_ = 0;  // the Outbox::posted_bytes at which a datagram may be full
   Traffic traffic_;
   uint32_t bits_ = 0;
   Status status_;

@@ -17,8 +17,8 @@
 //
 // Call order: Attach begins each connection, and See follows each report of the daemon. The trainer
 // calls Set with its steps, and Mixed after each sync round. Take follows a join, and Agreed a
-// consensus. A StepRecord holds a step, a generation and the registers. Its Raise merges another
-// record into it by taking maxima.
+// consensus. A StepRecord holds a step, a generation and the registers, and the number of the round
+// that has brought it, or 0. Its Raise merges another record into it by taking maxima.
 #pragma once
 
 #include <algorithm>
@@ -56,7 +56,8 @@ class StepKeeper {
     own_.Raise(given);
     own_.step = given.step;
   }
-  // Restores the state of a trainer that has detached and now attaches again.
+  // Restores what Describe has reported to a trainer that has detached and now attaches again. A
+  // new trainer passes zeros.
   void Continue(uint64_t generation, uint64_t shared_step, uint64_t shared_replicas) {
     generation_ = std::max(kOwnLineage, generation);
     shared_step_ = shared_step;
@@ -66,32 +67,35 @@ class StepKeeper {
   void set_stop(uint64_t stop) { stop_ = stop; }
   uint64_t stop() const { return stop_; }
   // A new connection to the daemon begins.
-  void Attach() { is_back_ = false; }
+  void Attach() { has_found_run_ = false; }
   // The daemon reports that the replica is one of `replicas` of `generation`, and whether they are
-  // apart. But a daemon that has restarted does not know the earlier run, so this also checks by
-  // itself whether the replica is *back* in that run:
-  // - It is if the generation is still its own, unless only half of the run was there before.
-  // - Otherwise it is back once the new run has a majority of the earlier run's size. With less
-  //   than half, it counts as apart.
+  // apart. But a daemon that has restarted does not know the earlier run, and takes any group for
+  // the whole. So after each Attach, this checks by itself whether the replica has found its run
+  // again. It has if the generation is still its own, or if the group has a majority of the earlier
+  // run's size. A group of less than half counts as apart.
   void See(uint64_t generation, uint64_t replicas, bool is_apart) {
-    if (generation == generation_ && JudgeModel(census_) != ModelOf::kHalf) is_back_ = true;
-    if (!is_back_) {
-      census_ = {static_cast<uint32_t>(replicas), static_cast<uint32_t>(shared_replicas_)};
-      is_back_ = JudgeModel(census_) == ModelOf::kMajority;
+    // A group of exactly half is not apart, so Mixed adopts its generation. An equal generation
+    // then proves nothing.
+    const bool was_half = JudgeModel(census_) == ModelOf::kHalf;
+    if (generation == generation_ && !was_half) has_found_run_ = true;
+    if (!has_found_run_) {
+      census_ = {.holders = static_cast<uint32_t>(replicas),
+                 .replicas = static_cast<uint32_t>(shared_replicas_)};
+      has_found_run_ = JudgeModel(census_) == ModelOf::kMajority;
     }
-    if (is_back_) census_ = {};
+    if (has_found_run_) census_ = {};  // the default, 1 of 1, is a majority
     is_apart_ = is_apart || JudgeModel(census_) == ModelOf::kMinority;
-    if (!is_apart_ && is_back_) shared_replicas_ = replicas;
+    if (!is_apart_ && has_found_run_) shared_replicas_ = replicas;
     LimitSharedStep();
   }
-  // The new run's size and the earlier one's, for as long as the replica is not back.
+  // The present group's size and the earlier run's, until the replica has found its run again.
   Census census() const { return census_; }
   bool is_apart() const { return is_apart_; }
   // The run's weights have replaced the replica's own.
   void Take(const StepRecord& run) {
     own_ = run;
     received_step_ = 0;
-    has_skipped_ |= run.step != 0;
+    has_skipped_ |= run.step != 0;  // weights of step 0 are those of the run's start
     shared_step_max_ = kStepMax;
     shared_step_ = std::min(shared_step_, run.step);
   }
@@ -99,13 +103,13 @@ class StepKeeper {
   // peers' registers, but keeps its own step.
   void Mixed(const StepRecord& received, uint64_t published_step) {
     received_step_ = received.step;
-    const uint64_t step = own_.step;
+    const uint64_t own_step = own_.step;
     own_.Raise(received);
-    own_.step = step;
+    own_.step = own_step;
     LimitSharedStep();
     // A round without any peer's record, or with a minority only, is no shared training.
     if (received.round == 0 || is_apart_) return;
-    if (static_cast<int64_t>(received.step) > consensus_step_) ++rounds_beyond_;
+    if (static_cast<int64_t>(received.step) > consensus_step_) ++rounds_past_consensus_;
     generation_ = received.lineage;
     shared_step_ = published_step;
   }
@@ -116,8 +120,7 @@ class StepKeeper {
     own_.step = shared_step_ = step;
   }
 
-  // Of the result, only the step and the registers are valid.
-  // The generation is kept apart, in generation_.
+  // The replica's step and registers. Its generation is not valid here, but in generation_.
   const StepRecord& own() const { return own_; }
 
   // Fills in the request with which a trainer reconnects that already has trained weights.
@@ -141,20 +144,21 @@ class StepKeeper {
   // More rounds show that the run has really trained on after it.
   static constexpr uint64_t kRoundsUnaware = 8;
 
-  // A replica that has skipped steps, and whose loop has its own counter, may train on after the
-  // others have had their final consensus and left. Its checkpoints must not replace that result.
-  // So while it is apart, its shared step is reported as lower than that consensus.
+  // Keeps a late replica's checkpoint from replacing the run's final one. Say a run ends with a
+  // consensus at step 400, and a replica has joined at step 100 with a loop of 400 iterations. It
+  // trains on by itself up to step 500 after the others have left. While it is apart, Describe
+  // therefore reports a shared step of at most 399.
   void LimitSharedStep() {
     MaxRegisters registers;
     // One of the registers holds the step of the newest consensus that any replica has called.
     registers.Raise(own_.marks);
-    if (registers.consensus_step() != consensus_step_) rounds_beyond_ = 0;
+    if (registers.consensus_step() != consensus_step_) rounds_past_consensus_ = 0;
     consensus_step_ = registers.consensus_step();
     // Without a known `stop_`, the loop may make its full number of steps on top of the skipped
     // ones.
     const bool may_outlast_run = has_skipped_ && stop_ == 0;
     // The run has hardly trained since that consensus, so it may have been the final one.
-    const bool may_have_ended = consensus_step_ > 0 && rounds_beyond_ <= kRoundsUnaware;
+    const bool may_have_ended = consensus_step_ > 0 && rounds_past_consensus_ <= kRoundsUnaware;
     if (!is_apart_) {
       shared_step_max_ = kStepMax;
     } else if (may_outlast_run && may_have_ended) {
@@ -168,10 +172,10 @@ class StepKeeper {
   uint64_t shared_step_ = 0;
   uint64_t shared_step_max_ = kStepMax;  // the limit that LimitSharedStep sets
   int64_t consensus_step_ = -1;          // the step of the run's newest consensus
-  uint64_t rounds_beyond_ = 0;           // rounds in which peers have had a later step than that
+  uint64_t rounds_past_consensus_ = 0;   // rounds in which peers have had a later step than that
   bool has_skipped_ = false;             // a join or a consensus has moved the step ahead
   uint64_t shared_replicas_ = 0;         // the run's size when the replica was last part of it
-  bool is_back_ = false;                 // it has found its run again since it connected
+  bool has_found_run_ = false;           // it has found its run again since it connected
   Census census_;                        // see census()
   uint64_t stop_ = 0;
   bool is_apart_ = false;

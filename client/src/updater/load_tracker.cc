@@ -22,8 +22,9 @@
 // - `was_reset` says that the last update was a reset.
 // - `recent_for` counts down the updates for which the load is recent. `is_habit` says that it came
 //   while the previous load was recent.
-// - `loaded_at` is the segment's logical time at the load, and `reset_at` the time of the run's
-//   last reset as of then.
+// - `loaded_at` is the segment's *logical time* at the load, a counter that rises with each outer
+//   step. `reset_at` is the time of the run's last reset as of then. The segment's Record has the
+//   present one, so a difference shows that the run has had a reset since the load.
 #include "client/src/updater/load_tracker.h"
 
 #include <cmath>
@@ -46,7 +47,8 @@ constexpr uint8_t kRecentUpdates = 4;
 // The known parts of x - g in one segment. Each has a sign, and the quantized values of its pieces.
 using Summands = std::vector<std::pair<float, std::vector<PieceCode>>>;
 
-// Returns the last three lines of this equation, which holds if the script has loaded nothing:
+// Returns the last three terms of this equation, which holds if the script has loaded nothing. A
+// Change is what the trainer has yet to apply to x.
 //
 //   x - g = the training since the last update
 //           + update->code    the last update, while it waits for its outer step
@@ -162,6 +164,7 @@ void LoadTracker::RecordLoads(const std::set<uint32_t>& segments,
       State& state = pieces_[piece.number];
       if (!state.is_new) continue;
       state.is_new = false;
+      // Several loads before one update count as one, and so make no habit.
       if (state.kind == Kind::kNone) state.is_habit = state.recent_for != 0;
       state.recent_for = kRecentUpdates;
       state.reset_at = protocol.context().model.RecordOf(segment).pieces[k].reset_at;
@@ -185,12 +188,13 @@ void LoadTracker::KeepOutSpikes(uint32_t segment, const Change& change, const Re
     if (has_run_reset_since || state.is_habit) continue;
     // `spikes` maps a piece to the logical time at which its spike began.
     const auto spike = change.spikes.find(pieces[k].number);
-    if (spike != change.spikes.end() && spike->second <= state.loaded_at) state.kind = Kind::kReset;
+    if (spike == change.spikes.end() || !state.loaded_at.has_value()) continue;
+    if (spike->second <= *state.loaded_at) state.kind = Kind::kReset;
   }
 }
 
 // The segment's update has carried its loads, so they are no longer pending, and are one update
-// older.
+// older. `kind` and `is_new` return to their defaults.
 void LoadTracker::Sent(uint32_t segment) {
   for (const Piece& piece : layout_.segments[segment].pieces) {
     State& state = pieces_[piece.number];

@@ -25,7 +25,9 @@
 // - `now_` counts the run's steps since Restart, and `inputs_` is the trainer's last report.
 // - `queue_` sorts each owner's segments, and has their timing: `sent_at` is the last update, the
 //   interval counts from `free_at`, and `is_first` marks a segment that has never sent.
-// - `taken_` is the last result of TakeDue, and `sent_` counts the measured intervals.
+// - `taken_` is the last result of TakeDue. `local_steps_` is the measured mean of the steps
+//   between two updates, which exceeds `interval_` on a slow link.
+// - After `interval_max_` steps without an update, the trainer waits for the network (IsOverdue).
 // - `encoding_steps_` and `cap_steps_` only tell operators which limit sets the interval.
 // - Membership::generation rises whenever the owners change. `sized_for_` and `ranked_for_`
 //   remember it, to tell when the cached sizes and the queue's order are stale.
@@ -118,12 +120,13 @@ double Schedule::ExchangeBytes(uint32_t bits, const Membership& membership) {
     owned += bytes;
     most_owned = std::max(most_owned, owned);
   }
+  // Updates are all - most_owned, and outer steps (replicas - 1) · most_owned.
   exchange_bytes_[bits] = all + (replicas - 2) * most_owned;
   return exchange_bytes_[bits];
 }
 
 // The link's bytes per second, within the user's limit. `unknown` stands in until it is measured.
-double Schedule::RateFor(double unknown) const {
+double Schedule::LinkRateOr(double unknown) const {
   return std::min(inputs_.link_rate > 0 ? inputs_.link_rate : unknown,
                   inputs_.rate_max > 0 ? inputs_.rate_max : INFINITY);
 }
@@ -135,7 +138,7 @@ double Schedule::RateFor(double unknown) const {
 double Schedule::RateAllowed(const Membership& membership) const {
   const auto is_quantized = [](const auto& each) { return each.second.is_quantized; };
   if (2 * std::ranges::count_if(membership.peers(), is_quantized) >= std::ssize(membership.peers()))
-    return RateFor(INFINITY) / 2;
+    return LinkRateOr(INFINITY) / 2;
   return inputs_.rate_max > 0 ? inputs_.rate_max : INFINITY;
 }
 
@@ -153,29 +156,32 @@ void Schedule::BeginStep(const StepInputs& inputs, Context* context) {
   allowance_ = step_seconds_floored *
                std::clamp(kCostSharePerReplica * replicas, kCostShareMin, kCostShareMax);
   // The longest interval that still gives the run kRunExchangesMin exchanges.
-  steps_max_ = std::clamp(std::floor(run_steps / kRunExchangesMin) - kResultSteps, kIntervalMin,
-                          kLocalStepsMax);
+  interval_max_ = std::clamp(std::floor(run_steps / kRunExchangesMin) - kResultSteps, kIntervalMin,
+                             kLocalStepsMax);
 
   // At this interval, encoding the whole model stays within the allowance.
-  const double encoding_interval = Cost() * static_cast<double>(layout_.parameters) / allowance_;
+  const double encoding_interval =
+      SecondsPerParameter() * static_cast<double>(layout_.parameters) / allowance_;
   interval_ = std::max(
       std::min({encoding_interval, kEncodingIntervalMax, std::floor(run_steps / kRunExchanges)}),
       kIntervalMin);
   encoding_steps_ = interval_;
-  // Updates get 4 bits if the link has room for them, and otherwise 2.
-  const bool has_room = ExchangeBytes(4, membership) <=
-                        RateFor(0) * step_seconds_floored * std::max(interval_, kFourBitStepsMax);
+  // Updates get 4 bits if the link has room for them, and otherwise 2. An unmeasured one has none.
+  const double link_bytes =
+      LinkRateOr(0) * step_seconds_floored * std::max(interval_, kFourBitStepsMax);
+  const bool has_room = ExchangeBytes(4, membership) <= link_bytes;
   const uint32_t automatic_bits = has_room ? 4 : 2;
   bits_ = inputs.bits != 0 ? inputs.bits : automatic_bits;
   if (replicas < 2) bits_ = 32;  // nothing crosses the network
-  // The rate that one exchange in every training step would need.
+  // The rate that one exchange in every training step would need. Divided by the rate that is
+  // allowed, it gives the least interval.
   const double bytes_per_second =
       ExchangeBytes(bits_, membership) / std::max(inputs.step_seconds, 1e-6);
   cap_steps_ = inputs.rate_max > 0 ? bytes_per_second / inputs.rate_max : 0;
   interval_ = std::max(interval_, bytes_per_second / RateAllowed(membership));
-  interval_ = std::min(std::ceil(interval_), steps_max_);
+  interval_ = std::min(std::ceil(interval_), interval_max_);
   // local_steps_ is the measured interval. Until there is a measurement, this is the best guess.
-  if (sent_ == 0) local_steps_ = std::max(interval_, now_);
+  if (intervals_measured_ == 0) local_steps_ = std::max(interval_, now_);
   ChooseWindow(membership);
   context->trainer = {
       .step = inputs.step,
@@ -193,6 +199,7 @@ void Schedule::ChooseWindow(const Membership& membership) {
   uint32_t round_trip_ms = 0;
   for (const auto& [id, peer] : membership.peers())
     round_trip_ms = std::max(round_trip_ms, peer.member.round_trip_ms);
+  // The round trip in training steps, and 1.5 more, since the trainer looks only once per step.
   const double delay_steps = 1.5 + round_trip_ms / 1e3 / std::max(inputs_.step_seconds, 1e-4);
   const double owned =
       layout_.count() / static_cast<double>(std::max<size_t>(membership.peers().size(), 1));
@@ -203,7 +210,7 @@ void Schedule::ChooseWindow(const Membership& membership) {
 // The seconds of encoding per parameter: the median of the recent measurements, but at most twice
 // their minimum. Encoding may also wait for a busy core or for the GPU's other work, which fewer
 // exchanges would not save.
-double Schedule::Cost() const {
+double Schedule::SecondsPerParameter() const {
   auto sorted = costs_;
   const std::span known =
       std::span(sorted).first(std::clamp<size_t>(cost_count_, 1, sorted.size()));
@@ -220,40 +227,43 @@ void Schedule::NoteCost(double seconds, uint64_t parameters) {
 
 // Brings one segment's entry in the queue up to date: its *rank* (lower ones send first), and
 // whether its update is still open.
-void Schedule::Follow(Protocol& protocol, uint32_t segment) {
+void Schedule::RefreshEntry(Protocol& protocol, uint32_t segment) {
   const Context& context = protocol.context();
   const SegmentTiming& timing = queue_.Of(segment);
-  // The protocol knows the truth. `timing.is_open` is what the queue has seen last.
+  // `is_open` is the present state, and `timing.is_open` the one that the queue has seen last.
   const bool is_open = protocol.updates().Find(segment) != nullptr;
   // Normally the segment with the oldest outer step goes first, so all replicas send in the same
   // order. A replica that is left out is in step with nobody. It keeps its open segments in the
   // window, and then takes the one that it has not sent for the longest time.
-  double own_order = 0;
-  if (context.is_left_out()) own_order = is_open ? -1 : timing.sent_at;
+  double left_out_rank = 0;
+  if (context.is_left_out()) left_out_rank = is_open ? -1 : timing.sent_at;  // -1 precedes all
   queue_.SetRank(segment, context.membership.owners()[segment],
-                 {own_order, context.model.VersionOf(segment).step, segment});
-  if (!timing.is_open || is_open) return;
-  // The outer step has just arrived, at about the same time on all replicas. The interval counts
-  // from then, so that their next updates arrive together. It counts from earlier if the segment
-  // would otherwise exceed steps_max_.
-  const double free_at = std::min(now_ - 1, timing.sent_at + steps_max_ - interval_);
+                 {left_out_rank, context.model.VersionOf(segment).step, segment});
+  const bool has_just_closed = timing.is_open && !is_open;
+  if (!has_just_closed) return;
+  // The outer step has arrived during the last training step (now_ - 1), at about the same time on
+  // all replicas. The interval counts from then, so that their next updates arrive together. It
+  // counts from earlier if the segment would otherwise exceed interval_max_.
+  const double free_at = std::min(now_ - 1, timing.sent_at + interval_max_ - interval_);
   queue_.Set(segment, {.sent_at = timing.sent_at,
                        .free_at = std::max(timing.sent_at, free_at),
                        .is_open = false,
                        .is_first = false});
 }
 
-// Brings the queue up to date. It visits all segments only if the owners or this replica's speed
-// have changed, and otherwise those that were sent or have got a new version.
-void Schedule::Follow(Protocol& protocol) {
+// Brings the queue up to date. It visits all segments only if the owners have changed, or whether
+// this replica is left out. Otherwise it visits those that were sent or have got an outer step.
+void Schedule::RefreshQueue(Protocol& protocol) {
   const Context& context = protocol.context();
   const std::pair order(context.membership.generation(), context.is_left_out());
   if (ranked_for_ != order) {
     ranked_for_ = order;
-    for (uint32_t segment = 0; segment < layout_.count(); ++segment) Follow(protocol, segment);
+    for (uint32_t segment = 0; segment < layout_.count(); ++segment)
+      RefreshEntry(protocol, segment);
   }
-  for (const uint32_t segment : context.model.TakeChangedSegments()) Follow(protocol, segment);
-  for (const uint32_t segment : std::exchange(taken_, {})) Follow(protocol, segment);
+  for (const uint32_t segment : context.model.TakeChangedSegments())
+    RefreshEntry(protocol, segment);
+  for (const uint32_t segment : std::exchange(taken_, {})) RefreshEntry(protocol, segment);
   // A replica that is left out uses a window of its own, which grows while its link has room.
   const size_t slow_window = layout_.count() / kSlowWindowParts + protocol.slow_window().updates();
   const size_t owners = std::max<size_t>(context.membership.owner_count(), 1);
@@ -262,7 +272,7 @@ void Schedule::Follow(Protocol& protocol) {
 
 // Returns the segments that must send an update now, and marks them as open.
 std::vector<uint32_t> Schedule::TakeDue(Protocol& protocol) {
-  Follow(protocol);
+  RefreshQueue(protocol);
   for (const uint32_t segment : queue_.Due(now_, interval_)) {
     // A segment is not ready while its copy of the global model lacks outer steps or values.
     if (!protocol.IsReady(segment)) continue;
@@ -272,8 +282,9 @@ std::vector<uint32_t> Schedule::TakeDue(Protocol& protocol) {
       // local_steps_ is a moving average over about one exchange of the model. Each sample is
       // capped, so that one long pause does not dominate it.
       const double steps = std::min(now_ - timing.sent_at, 8 + 4 * local_steps_);
-      ++sent_;
-      const uint64_t samples = std::min<uint64_t>(sent_, std::max(layout_.count(), 8U));
+      ++intervals_measured_;
+      const uint64_t samples =
+          std::min<uint64_t>(intervals_measured_, std::max(layout_.count(), 8U));
       local_steps_ += (steps - local_steps_) / static_cast<double>(samples);
     }
     queue_.Set(segment, {.sent_at = now_, .free_at = now_, .is_open = true, .is_first = false});
@@ -286,10 +297,10 @@ std::vector<uint32_t> Schedule::TakeDue(Protocol& protocol) {
 // asked for.
 uint32_t Schedule::BitsOfConsensus(const Context& context) {
   const double bytes =
-      RateFor(INFINITY) * std::max(kConsensusSeconds, kConsensusSteps * inputs_.step_seconds);
+      LinkRateOr(INFINITY) * std::max(kConsensusSeconds, kConsensusSteps * inputs_.step_seconds);
   for (const uint32_t bits : {32, 8, 4}) {
-    const double most = bits == 32 ? std::min(bytes, kExactConsensusBytesMax) : bytes;
-    if (bits <= inputs_.bits || ExchangeBytes(bits, context.membership) <= most) return bits;
+    const double bytes_max = bits == 32 ? std::min(bytes, kExactConsensusBytesMax) : bytes;
+    if (bits <= inputs_.bits || ExchangeBytes(bits, context.membership) <= bytes_max) return bits;
   }
   return 2;
 }

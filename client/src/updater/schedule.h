@@ -65,7 +65,7 @@ class Schedule {
   // `is_behind` the others never waits, or it would fall back ever further and miss the final
   // average.
   bool IsOverdue(bool is_behind) const {
-    return !is_behind && queue_.HaveMostOwnersWaitedSince(now_ - steps_max_);
+    return !is_behind && queue_.HaveMostOwnersWaitedSince(now_ - interval_max_);
   }
   // The least steps between two updates of a segment, and the measured mean.
   double interval() const { return interval_; }
@@ -75,16 +75,16 @@ class Schedule {
   double cap_steps() const { return cap_steps_; }
 
  private:
-  // Brings queue_ up to date.
-  void Follow(Protocol& protocol);
-  void Follow(Protocol& protocol, uint32_t segment);
+  // These bring queue_, or one segment's entry in it, up to date with the protocol.
+  void RefreshQueue(Protocol& protocol);
+  void RefreshEntry(Protocol& protocol, uint32_t segment);
   // What one exchange of all segments puts on the busiest link, in each direction.
   double ExchangeBytes(uint32_t bits, const Membership& membership);
   // The seconds of encoding per parameter.
-  double Cost() const;
+  double SecondsPerParameter() const;
   // The link's bytes per second within the user's limit. `unknown` stands in for an unmeasured
   // link.
-  double RateFor(double unknown) const;
+  double LinkRateOr(double unknown) const;
   // The bytes per second that updates and outer steps may use.
   double RateAllowed(const Membership& membership) const;
   void ChooseWindow(const Membership& membership);
@@ -101,12 +101,12 @@ class Schedule {
   double interval_ = 0;
   double encoding_steps_ = 0;
   double cap_steps_ = 0;
-  double steps_max_ = 0;  // the longest interval that gives the run enough exchanges
+  double interval_max_ = 0;  // the longest interval that gives the run enough exchanges
   double allowance_ = 0;
   uint32_t bits_ = 2;
   size_t window_ = 1;
   double local_steps_ = 2;
-  uint64_t sent_ = 0;  // how many intervals local_steps_ has measured
+  uint64_t intervals_measured_ = 0;  // how many intervals local_steps_ has measured
   // A ring of the last measurements, in seconds per parameter.
   std::array<double, 16> costs_ = {};
   size_t cost_count_ = 0;

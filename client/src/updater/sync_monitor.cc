@@ -16,9 +16,9 @@
 //
 // For each training step the caller calls BeginStep. It then calls BeforeChanges and AfterChanges
 // around each application of outer steps, and fetches a finding from `new_problem_` with
-// TakeProblem. `now_` is the monitor's clock in steps and seconds, and `followed_at_` is when an
-// outer step last answered an update. `counts_` holds the protocol's counters as of the previous
-// step. `drops_` rises with each dropped update, and falls with each included one.
+// TakeProblem. `now_` is the monitor's clock in steps and seconds, and `answered_at_` is when an
+// outer step last answered an update. `last_counts_` holds the protocol's counters as of the
+// previous step. `drop_score_` rises with each dropped update, and falls with each included one.
 #include "client/src/updater/sync_monitor.h"
 
 #include <algorithm>
@@ -57,9 +57,9 @@ constexpr double kRestIntervals = 2;
 // Judges the four samples of a check. The second training step estimates ordinary training, so what
 // the first has done beyond that is the script's reaction to the outer step.
 bool IsUndone(const std::vector<std::vector<float>>& samples) {
-  double changed = 0;
-  double taken_back = 0;
-  double left = 0;
+  double changed = 0;     // the squared norm of the outer step
+  double taken_back = 0;  // the reaction's dot product with the opposite of that step
+  double left = 0;        // the squared norm of the step and the reaction together
   for (size_t i = 0; i < samples[0].size(); ++i) {
     const double change = double{samples[1][i]} - samples[0][i];
     const double reaction =
@@ -75,7 +75,7 @@ bool IsUndone(const std::vector<std::vector<float>>& samples) {
 
 // The weights have been overwritten on purpose, so the checks under way would mislead.
 void SyncMonitor::Restart() {
-  followed_at_ = now_;
+  answered_at_ = now_;
   for (Probe& probe : probes_) probe.samples.clear();
 }
 
@@ -88,34 +88,35 @@ void SyncMonitor::BeginStep(const Context& context, double interval) {
           now_.seconds + std::min(std::max(gap, 0.0), 2 * context.trainer.step_seconds)};
   interval_ = interval;
   // The counters restart when the replica reconnects.
-  if (context.counts.settled_updates < counts_.settled_updates) counts_ = {};
+  if (context.counts.settled_updates < last_counts_.settled_updates) last_counts_ = {};
   // An update is *settled* when an outer step includes or drops it.
   const auto settled =
-      static_cast<double>(context.counts.settled_updates - counts_.settled_updates);
-  const auto included = static_cast<double>(context.counts.updates - counts_.updates);
+      static_cast<double>(context.counts.settled_updates - last_counts_.settled_updates);
+  const auto included = static_cast<double>(context.counts.updates - last_counts_.updates);
   // An *adoption* makes the 8-bit copy of a segment final, because the exact values are lost.
-  if (counts_.adoptions == 0 && context.counts.adoptions != 0)
+  if (last_counts_.adoptions == 0 && context.counts.adoptions != 0)
     new_problem_ = SyncProblem::kQuantized;
-  counts_ = context.counts;
+  last_counts_ = context.counts;
   const auto is_silent = [](const auto& each) { return each.second.is_silent; };
   const auto& peers = context.membership.peers();
   // If most others do not reply, this replica owns their segments. Its outer steps then contain
   // only its own training, and so do not count.
   const bool is_cut_off = 2 * std::ranges::count_if(peers, is_silent) > std::ssize(peers);
   // A replica that may not send updates, as while it joins, expects no outer steps.
-  if ((settled > 0 && !is_cut_off) || !context.may_update()) followed_at_ = now_;
+  if ((settled > 0 && !is_cut_off) || !context.may_update()) answered_at_ = now_;
   const bool is_late_in_steps =
-      now_.steps > followed_at_.steps + kProblemStepsMin + kProblemIntervals * interval;
-  const bool is_late_in_time = now_.seconds > followed_at_.seconds + kProblemSecondsMin +
+      now_.steps > answered_at_.steps + kProblemStepsMin + kProblemIntervals * interval;
+  const bool is_late_in_time = now_.seconds > answered_at_.seconds + kProblemSecondsMin +
                                                   kProblemTimeouts * context.ReplyTimeout();
   Report(SyncProblem::kNoSteps, is_late_in_steps && is_late_in_time, &has_reported_no_steps_);
 
   const double drops_max = kDropsPerSegmentMax * layout_.count();
-  drops_ = std::clamp(drops_ + settled - included - kDropsCancelledPerUpdate * included, 0.0,
-                      2 * drops_max);
+  // settled - included updates were dropped. The upper limit lets the score recover soon.
+  drop_score_ = std::clamp(drop_score_ + settled - included - kDropsCancelledPerUpdate * included,
+                           0.0, 2 * drops_max);
   // The problem begins above the limit, and ends only at 0, so that the warning does not repeat.
-  if (drops_ == 0 || drops_ > drops_max)
-    Report(SyncProblem::kDropped, drops_ > 0, &has_reported_drops_);
+  if (drop_score_ == 0 || drop_score_ > drops_max)
+    Report(SyncProblem::kDropped, drop_score_ > 0, &has_reported_drops_);
 }
 
 // Picks kProbes pieces of tensors that are evenly spaced among the trained weights.
@@ -143,6 +144,7 @@ void SyncMonitor::ChooseProbes(const Weights& weights) {
 // checks under way. Then it judges the complete checks.
 Status SyncMonitor::BeforeChanges(GlobalModel& model, const Weights& weights,
                                   const LoadTracker& loads, Passes* passes) {
+  // The probes are chosen when the first outer step arrives.
   if (model.changes().empty() && !has_probes_) return {};
   if (!has_probes_) ChooseProbes(weights);
   has_probes_ = true;
@@ -188,9 +190,9 @@ Status SyncMonitor::Sample(const std::vector<Probe*>& probes, Passes* passes) co
   return {};
 }
 
-// Ends a probe's check. A suspicious probe is checked again at once, and any other after a rest.
-// Most probes must agree before the problem is reported, because half of a model may be a copy that
-// the script renews in each step.
+// Ends a probe's check. A suspicious probe is checked again at once, until it is confirmed, and any
+// other after a rest. Most probes must agree before the problem is reported, because half of a
+// model may be a copy that the script renews in each step.
 void SyncMonitor::FinishCheck(Probe* probe) {
   // `undone` counts the checks in a row that have found the step undone.
   probe->undone = IsUndone(probe->samples) ? probe->undone + 1 : 0;

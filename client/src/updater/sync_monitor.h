@@ -73,9 +73,9 @@ class SyncMonitor {
   Moment now_;
   double stepped_at_ = 0;  // the protocol's time at the last training step
   double interval_ = 0;
-  Moment followed_at_;  // when an outer step last answered an update
-  Counters counts_;     // the protocol's totals at the last training step
-  double drops_ = 0;    // counts dropped updates, and falls with included ones
+  Moment answered_at_;     // when an outer step last answered an update
+  Counters last_counts_;   // the protocol's totals at the last training step
+  double drop_score_ = 0;  // counts dropped updates, and falls with included ones
   std::vector<Probe> probes_;
   bool has_probes_ = false;
   bool has_reported_no_steps_ = false;

@@ -17,6 +17,16 @@
 // partition.
 //
 // The caller holds the protocol's lock, and `unlocked` releases it for the long *passes* over x.
+// The segments of a pass are *pinned* meanwhile, which holds back all messages that would change
+// them.
+//
+// `model_` is g, and its changes() are the outer steps that x still lacks. Version::training is a
+// segment's logical clock, which rises with each outer step. `loads_` tracks what the script has
+// loaded, and `monitor_` learns the normal size of updates. `segments_` has for each segment:
+// - `trained`, the total training at its last update, and `began_at`, the logical time at which its
+//   next update has begun. Owners drop an update that has begun too long ago.
+// - `has_reset`, from the Submit of a reset until x gets the outer step that answers it.
+// - `has_merge`, from when g has switched to the winning side until Submit.
 #include "client/src/updater/updater.h"
 
 #include "proto/invariant.h"
@@ -119,7 +129,8 @@ void Updater::QueueOuterSteps(Protocol& protocol, Passes* passes, Progress* prog
     SegmentState& state = segments_[segment];
     // Outer steps that come before the one with this replica's reset hold discarded training, which
     // that one takes back. So they are applied only together with it.
-    if (state.has_reset && protocol.updates().Find(segment) != nullptr) return false;
+    const bool is_unanswered = protocol.updates().Find(segment) != nullptr;
+    if (state.has_reset && is_unanswered) return false;
     state.has_merge |= change.has_merge;
     // Owners drop updates that began before a reset. This replica has trained on from the reset
     // weights, so its next update counts as beginning now.
@@ -130,6 +141,7 @@ void Updater::QueueOuterSteps(Protocol& protocol, Passes* passes, Progress* prog
     // If the change brings a loss spike that the script's load was meant to undo, the load becomes
     // a reset.
     loads_.KeepOutSpikes(segment, change, model_.RecordOf(segment));
+    // A piece (part of a tensor) with a reset that has not been sent yet gets no outer step.
     passes->Apply(segment, change, monitor_,
                   [this](const Piece& piece) { return loads_.Holds(piece); });
     return true;
@@ -159,10 +171,13 @@ void Updater::Submit(const Draft& draft, const Weights& weights, Protocol& proto
   const UpdateEncoder::Summary summary = encoder_.Finish(draft, weights);
   const bool is_reset = (summary.flags & kReset) != 0;
   const uint64_t logical_time = model_.VersionOf(draft.segment).training;
+  // The script has overwritten the weights if they were reset, or have changed so much that they
+  // need 32 bits (kExact). A merge may need those, too.
+  const bool sets_weights = (summary.flags & (kExact | kReset)) != 0 && !state.has_merge;
   UpdateMessage update = {
       .segment = draft.segment,
       // The owner then waits for the other replicas, whose scripts may make the same change.
-      .sets_weights = (summary.flags & (kExact | kReset)) != 0 && !state.has_merge,
+      .sets_weights = sets_weights,
       .is_merge = state.has_merge,
       .run_step = protocol.context().trainer.step,
       .local_steps = static_cast<uint64_t>(draft.training.steps),
@@ -188,6 +203,7 @@ void Updater::Submit(const Draft& draft, const Weights& weights, Protocol& proto
 Status Updater::Advance(Protocol& protocol, const Weights& weights, Progress* progress,
                         const Unlocked& unlocked) {
   Passes passes = PassesOn(weights, unlocked);
+  // How far training alone has probably moved a piece (part of a tensor) since its last update.
   const auto typical = [this](uint32_t segment, const Piece& piece) {
     return monitor_.Typical(piece.number, TrainingSinceUpdate(segment).steps);
   };
@@ -229,6 +245,7 @@ Status Updater::SendDueUpdates(Protocol& protocol, const Weights& weights, Passe
                                               .is_consensus = in_consensus_};
     drafts.push_back(encoder_.Begin(segment, TrainingSinceUpdate(segment), occasion, weights));
   }
+  // This also runs the passes that QueueOuterSteps has queued, even if there is no draft.
   Status status = encoder_.Encode(weights, bits_, passes, drafts);
   if (!status.ok() || drafts.empty()) return status;
 
@@ -238,9 +255,11 @@ Status Updater::SendDueUpdates(Protocol& protocol, const Weights& weights, Passe
     const UpdateEncoder::Verdict verdict = encoder_.Classify(&draft);
     encodes_again |= verdict.needs_more_bits;
     const Anomaly found = CheckForAnomaly(draft.segment, verdict);
+    // If there are both, NaN is reported and not the jump.
     if (anomaly == Anomaly::kNone || found == Anomaly::kNotFinite) anomaly = found;
   }
-  // A bad batch spoils all weights, so g replaces all of x. The drafts are then encoded again.
+  // A bad batch spoils all weights, so g replaces all of x. The drafts are then encoded again, and
+  // now hold no change. kPlain keeps them out of the owner's momentum.
   if (anomaly != Anomaly::kNone) {
     progress->anomaly = anomaly;
     status = DiscardLocalTraining(protocol, passes);
@@ -253,8 +272,8 @@ Status Updater::SendDueUpdates(Protocol& protocol, const Weights& weights, Passe
     Submit(draft, weights, protocol);
     progress->parameters += layout_.segments[draft.segment].size;
   }
-  progress->has_news = true;
-  monitor_.Sum();  // updates its limits with what it has just learned
+  progress->has_news = true;  // the caller must wake the network threads
+  monitor_.Sum();             // updates its limits with what it has just learned
   return {};
 }
 

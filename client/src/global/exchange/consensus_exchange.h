@@ -79,15 +79,15 @@ class ConsensusExchange {
   std::map<uint32_t, SharedCode> results_;
   // The segments that have changed during this consensus. Votes carry their number as a sign of
   // progress, because the others wait for a slow member only while that rises.
-  std::set<uint32_t> moved_;
-  uint64_t sum_ = 0;     // of the results' version ids
-  uint64_t digest_ = 0;  // 0: results are missing; 2: it has given up; a real one is odd
-  Vote earlier_;         // the vote of the previous consensus, which a member may still ask for
+  std::set<uint32_t> changed_;
+  uint64_t version_id_sum_ = 0;  // of the results' version ids
+  uint64_t digest_ = 0;          // 0: results are missing; 2: it has given up; a real one is odd
+  Vote previous_vote_;  // the vote of the previous consensus, which a member may still ask for
   std::map<PeerId, uint64_t> votes_;     // each member's digest; 0 while it has none
   std::map<PeerId, uint64_t> progress_;  // the highest progress in each member's votes
-  std::map<PeerId, Vote> early_;         // votes for a consensus that has not begun here yet
+  std::map<PeerId, Vote> early_votes_;   // votes for a consensus that has not begun here yet
   double began_at_ = 0;                  // in seconds; the timeout for first votes counts from here
-  double repeated_at_ = 0;  // when it last announced its vote or asked for the missing ones
+  double votes_sent_at_ = 0;  // when it last announced its vote or asked for the missing ones
 };
 
 }  // namespace weightmesh::client::global

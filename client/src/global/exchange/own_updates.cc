@@ -11,6 +11,7 @@
 // Terms:
 // - An update is *open* until an outer step includes or drops it, and then it is *settled*.
 // - A *tag* identifies one update by its sender and a sequence number.
+// - A *copy* is a message with all values of a segment, for a replica that has missed outer steps.
 // - A segment's *record* holds its version, and says which updates it has settled.
 // - After a network partition, a segment's history has two *branches*. A *merge* is an update that
 //   adds the losing branch's training to the winning branch.
@@ -60,10 +61,10 @@ void OwnUpdates::Submit(UpdateMessage update) {
   const uint32_t merged = std::exchange(account.merged, 0);
   ++account.made;
   update.tags = {{.sender = sender_, .number = account.made}};
-  // A merge brings back updates that had counted as dropped. So its tag gives the new total of this
-  // replica's included updates.
-  if (update.is_merge && merged != 0)
-    update.tags[0].count = account.made - (account.dropped - merged);
+  // A tag's `count` is normally 1, and adds one to this replica's included updates in the record. A
+  // merge also brings back updates that had counted as dropped, so its count is the new total.
+  const uint32_t still_dropped = account.dropped - merged;
+  if (update.is_merge && merged != 0) update.tags[0].count = account.made - still_dropped;
   open_[segment] = {.update = std::move(update), .since = context_.now};
   Settle(segment);
   Send(segment);
@@ -79,6 +80,7 @@ const UpdateMessage* OwnUpdates::Find(uint32_t segment) const {
 void OwnUpdates::Send(uint32_t segment) {
   const auto found = open_.find(segment);
   const PeerId to = context_.membership.targets()[segment];
+  // The target is 0 while no replica can own segments. The update is sent when that changes.
   if (found == open_.end() || to == 0) return;
   UpdateMessage& update = found->second.update;
   // A merge is valid only for the version that it was computed from, so it keeps that one.
@@ -107,10 +109,8 @@ void OwnUpdates::Settle(uint32_t segment) {
   const uint32_t dropped = settled - std::min(settled, included);
   if (closes) {
     const Open open = std::move(open_.extract(found).mapped());
-    // The update is subtracted from the trainer's weights in either case. If it was included, the
-    // outer step brings it back as part of the average.
-    // `change` is what the trainer applies to this segment next: it adds the steps, and subtracts
-    // `own`.
+    // The trainer next adds the segment's outer steps to its weights, and subtracts `change.own`.
+    // An included update comes back as part of the average, and a dropped one is gone.
     Change& change = context_.model.changes()[segment];
     if (open.is_in_weights) change.own = open.update.code;
     // If this update had been dropped, the count would have risen.
@@ -119,6 +119,7 @@ void OwnUpdates::Settle(uint32_t segment) {
     if (was_included) ++counts.updates;
     if (was_included && open.is_late) ++counts.late_updates;
   }
+  // Replaces this segment's part of the total.
   counts.dropped_updates += dropped;
   counts.dropped_updates -= account.dropped;
   account.dropped = dropped;
@@ -129,7 +130,8 @@ void OwnUpdates::Settle(uint32_t segment) {
 }
 
 // A peer's copy has replaced the segment. With `merges`, the updates that this copy lacks are still
-// in the trainer's weights, and the next update will bring them back.
+// in the trainer's weights, and the next update will bring them back. An open update counts as late
+// from now on, and so gives no sample of the lateness.
 void OwnUpdates::FollowCopy(uint32_t segment, bool merges) {
   if (const auto found = open_.find(segment); found != open_.end()) found->second.is_late = true;
   Account& account = accounts_[segment];
@@ -140,16 +142,16 @@ void OwnUpdates::FollowCopy(uint32_t segment, bool merges) {
 
 // Adds one sample to the moving average of the share of late updates.
 void OwnUpdates::AddLatenessSample(bool is_late) {
-  // A joiner's updates are delayed by the copies that it fetches, which says nothing about its
-  // link.
+  // A joiner that has only an 8-bit copy of the model (`is_quantized`) still fetches the exact one.
+  // That delays its updates, and says nothing about its link. One that is already marked as slow
+  // keeps sampling, or it could not recover.
   const Peer* const own = context_.membership.own();
-  // `is_quantized` marks such a joiner, which has only an 8-bit copy of the model so far.
   if (own != nullptr && own->is_quantized && !own->is_slow) return;
   // The average covers about one exchange of the whole model, and at least 16 updates. A large
   // model sends hundreds of updates in one training step, and one late step must not make it slow.
   const uint32_t segments = context_.model.layout().count();
-  lateness_samples_ =
-      std::min(lateness_samples_ + 1, std::max(std::clamp(segments, 16U, 256U), segments / 4));
+  const uint32_t samples_max = std::max(std::clamp(segments, 16U, 256U), segments / 4);
+  lateness_samples_ = std::min(lateness_samples_ + 1, samples_max);
   lateness_ += ((is_late ? 1 : 0) - lateness_) / lateness_samples_;
 }
 
@@ -157,10 +159,12 @@ void OwnUpdates::AddLatenessSample(bool is_late) {
 // full downlink makes few updates, so their lateness alone would take minutes to show the problem,
 // and delayed steps show it sooner. The first step is ignored, because all updates of a run's start
 // leave at once and queue on any link.
-bool OwnUpdates::HasQueued(const StepMessage& step) const {
+bool OwnUpdates::IsDelayed(const StepMessage& step) const {
   // The step sums the optimizer steps of all its updates, so this is one replica's sync interval.
   const uint64_t local_steps = step.local_steps / step.tags.size();
-  return accounts_[step.segment].made > 1 && !context_.membership.Owns(step.segment) &&
+  const bool is_past_first_update = accounts_[step.segment].made > 1;
+  // `run_step` is the training step at which the outer step was made.
+  return is_past_first_update && !context_.membership.Owns(step.segment) &&
          context_.trainer.step > step.run_step + local_steps + kLeadStepsMax;
 }
 
@@ -168,32 +172,35 @@ bool OwnUpdates::HasQueued(const StepMessage& step) const {
 // settles the open update if the step names it.
 void OwnUpdates::FollowStep(const StepMessage& step) {
   const auto found = open_.find(step.segment);
-  const bool is_included =
-      found != open_.end() && ContainsUpdate(step.tags, found->second.update.tags.front());
+  const bool has_open_update = found != open_.end();
+  // Whether the step names that update, be it as included or as dropped.
+  const bool is_in_step =
+      has_open_update && ContainsUpdate(step.tags, found->second.update.tags.front());
   // Missing a step shows that this replica is slow only if most replicas have made it into that
   // step.
   const bool has_most_replicas = 2 * step.tags.size() > context_.membership.peers().size();
   // A slow replica sends only what its link carries, so an update that it has not made counts as
   // late.
-  if (context_.is_left_out() && has_most_replicas && found == open_.end())
+  if (context_.is_left_out() && has_most_replicas && !has_open_update)
     AddLatenessSample(/*is_late=*/true);
   // Otherwise an outer step that has waited in a queue on its way here counts as a late sample.
-  if (!context_.is_left_out() && has_most_replicas && !is_included && HasQueued(step))
+  if (!context_.is_left_out() && has_most_replicas && !is_in_step && IsDelayed(step))
     AddLatenessSample(/*is_late=*/true);
-  if (found == open_.end()) return Settle(step.segment);
+  if (!has_open_update) return Settle(step.segment);
   Open& open = found->second;
   // is_training() is false for a merge, and for weights that the script has set.
   const bool is_ordinary = open.update.consensus == 0 && open.update.is_training();
   // An update to this replica's own segment crosses no link, so it is no sample.
   const bool has_crossed_link = !context_.membership.Owns(step.segment);
   // Each update gives one sample: on time if this step has it, and late if it has most others.
-  if (is_ordinary && has_crossed_link && !open.is_late && (is_included || has_most_replicas)) {
-    open.is_late = !is_included;
+  if (is_ordinary && has_crossed_link && !open.is_late && (is_in_step || has_most_replicas)) {
+    open.is_late = !is_in_step;
     AddLatenessSample(open.is_late);
   }
-  // One sample is capped, because a pause of the whole run says little about the next exchange.
+  // The *latency* is the mean time from an update to its outer step. Each sample is capped, because
+  // a pause of the whole run says little about the next update.
   const double latency = std::min(context_.now - open.since, 0.1 + 3 * context_.latency);
-  if (is_included && is_ordinary) context_.latency += kLatencyRate * (latency - context_.latency);
+  if (is_in_step && is_ordinary) context_.latency += kLatencyRate * (latency - context_.latency);
   Settle(step.segment);
 }
 

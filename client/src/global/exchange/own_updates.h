@@ -84,7 +84,7 @@ class OwnUpdates {
   void Settle(uint32_t segment);
   void AddLatenessSample(bool is_late);
   // Whether the step has taken longer than a whole exchange to arrive. REQUIRES: it has tags.
-  bool HasQueued(const StepMessage& step) const;
+  bool IsDelayed(const StepMessage& step) const;
 
   Context& context_;
   Owner& owner_;

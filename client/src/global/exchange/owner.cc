@@ -16,6 +16,15 @@
 // *delegate*. It runs the same stages for its site alone, and sends the mean to the owner as one
 // *sum*. A replica *gathers* a segment if it is its owner or a delegate. The updates of a
 // *consensus*, an exact average that the script asks for, are reduced apart from those of training.
+// Their field `consensus` identifies it, and is 0 in training.
+//
+// A segment's *record* holds its version, and lists the settled updates by their *tags* (sender and
+// sequence number). A step applies only on top of the one before, so it goes only to *subscribers*,
+// the peers that have been sent all earlier steps.
+//
+// `exchanges_` has, by segment, the `pending` updates, the outer optimizer's `state`, the
+// subscribers, and a delegate's unsettled `sums`. `waiting_` lists the segments that Tick must look
+// at, and `candidates_` those for which BeginReduction is worth trying.
 #include "client/src/global/exchange/owner.h"
 
 #include <utility>
@@ -50,15 +59,17 @@ std::vector<PeerId> Owner::SendersOf(const Peer& from, const UpdateMessage& upda
 bool Owner::AddUpdate(PeerId from, const UpdateMessage& update) {
   Peer* const source = context_.membership.Find(from);
   if (source == nullptr) return false;
-  // Tags name a sender by a random id. Unsubscribe needs it to recognize this peer's updates.
+  // Tags name a sender by a random id, and not by its PeerId. `broadcaster_` needs that id to
+  // recognize this peer's updates in a step.
   if (!update.is_sum()) source->sender = update.tags.front().sender;
   std::vector<PeerId> senders = SendersOf(*source, update);
   for (const PeerId id : senders) {
     Peer& peer = *context_.membership.Find(id);
-    // The peer's next update is expected within two of its sync intervals. BeginReduction counts it
-    // in the mean until then, unless its updates are being dropped.
+    // `peer.step` is the training step by which the peer's next update is due. Until shortly after
+    // it, the peer counts in the divisor of every mean. With 0 it no longer does.
     const bool is_dropped = WillBeDropped(context_, update, id);
-    peer.step = is_dropped ? 0 : update.run_step + 2 * update.local_steps / update.tags.size();
+    const uint64_t two_sync_intervals = 2 * update.local_steps / update.tags.size();
+    peer.step = is_dropped ? 0 : update.run_step + two_sync_intervals;
     // A peer that had missed an exchange is awaited again.
     peer.is_absent = false;
   }
@@ -66,7 +77,7 @@ bool Owner::AddUpdate(PeerId from, const UpdateMessage& update) {
   Exchange& exchange = ExchangeOf(update.segment);
   exchange.pending.Add(from,
                        {.update = update, .senders = std::move(senders), .since = context_.now});
-  // A sender with the current version has missed no step.
+  // A sender with the current version has missed no step. On a slow link it must ask for them.
   const bool is_current = update.version.id == context_.model.VersionOf(update.segment).id;
   if (is_current && !source->is_slow) broadcaster_.Subscribe(from, &exchange.subscribers);
   waiting_.insert(update.segment);
@@ -102,8 +113,9 @@ void Owner::Reassigned(uint32_t segment, PeerId before) {
   exchange.state = {};
   exchange.sums.clear();
   exchange.subscribers = broadcaster_.NewSubscribers();
-  if (context_.membership.Owns(segment) && context_.membership.Find(before) != nullptr)
-    exchange.opens_at = context_.now + context_.latency;
+  const bool is_previous_owner_present = context_.membership.Find(before) != nullptr;
+  if (context_.membership.Owns(segment) && is_previous_owner_present)
+    exchange.first_step_at = context_.now + context_.latency;
   if (!exchange.pending.empty()) candidates_.insert(segment);
 }
 
@@ -142,6 +154,8 @@ void Owner::SendSum(Sum* sum) {
   waiting_.insert(segment);
   sum->pause = std::max(std::min(1.5 * sum->pause, kSumPauseMax), context_.ReplyTimeout());
   sum->repeat_at = context_.now + sum->pause;
+  // A *merge* holds the training of one side of a network partition. It is valid only for the
+  // version that it was computed from, so it keeps that one.
   if (!sum->message.is_merge) sum->message.version = context_.model.VersionOf(segment);
   context_.outbox.Post(context_.membership.owners()[segment], sum->message);
 }
@@ -174,14 +188,15 @@ PendingUpdates::Choice Owner::Choose(uint32_t segment) {
 std::optional<Reduction> Owner::BeginReduction(uint32_t segment) {
   Exchange& exchange = ExchangeOf(segment);
   if (!context_.membership.Gathers(segment) || exchange.is_reducing ||
-      context_.now < exchange.opens_at)
+      context_.now < exchange.first_step_at)
     return std::nullopt;
   const PendingUpdates::Choice chosen = Choose(segment);
   if (chosen.empty()) return std::nullopt;
 
   Reduction reduction = PrepareReduction(context_, segment, chosen);
-  // If a step of another owner has rolled the weights back meanwhile, the momentum kept here is
-  // stale, and the outer optimizer starts without it.
+  // The Reduction borrows the outer optimizer's state until FinishReduction. `reset_at` is the last
+  // rollback of the weights that this state knows of. If a step of another owner has made a later
+  // one, the momentum is stale, and the outer optimizer starts without it.
   if (exchange.reset_at == context_.model.RecordOf(segment).LastReset())
     reduction.state = std::move(exchange.state);
   exchange.state = {};
@@ -199,15 +214,15 @@ bool Owner::FinishReduction(Reduction* reduction) {
   WEIGHTMESH_INVARIANT(exchange.is_reducing);
   exchange.is_reducing = false;
   candidates_.insert(segment);
-  const bool is_owner = context_.membership.Owns(segment);
-  const bool is_delegate = context_.membership.Gathers(segment) && !is_owner;
-  const bool has_role =
-      result.is_sum() ? is_delegate : is_owner && context_.membership.Gathers(segment);
+  const bool gathers = context_.membership.Gathers(segment);
+  const bool owns = context_.membership.Owns(segment);
+  const bool has_role = gathers && (result.is_sum() ? !owns : owns);  // delegate or owner
   if (!has_role || result.version != context_.model.VersionOf(segment)) return false;
   // Keeps the outer optimizer's momentum, and the quantization error, which it adds to the next
   // result. The exception is the sum of a consensus: a larger sum may replace it, and the error of
   // a sum that was never applied must not be added.
-  if (!result.is_sum() || result.consensus == 0) exchange.state = std::move(reduction->state);
+  const bool is_sum_of_consensus = result.is_sum() && result.consensus != 0;
+  if (!is_sum_of_consensus) exchange.state = std::move(reduction->state);
   exchange.reset_at = context_.model.RecordOf(segment).LastReset();
   if (!result.is_sum()) return true;
   Sum& sum = exchange.sums[result.consensus != 0 ? SumKind::kConsensus : SumKind::kTraining];
@@ -216,6 +231,8 @@ bool Owner::FinishReduction(Reduction* reduction) {
   return false;
 }
 
+// Broadcasts an outer step that the model has just got. The owner sends its own step, and a
+// delegate forwards the owner's to its site.
 void Owner::SendStep(const StepMessage& step) {
   if (!context_.membership.Gathers(step.segment)) return;
   Exchange& exchange = ExchangeOf(step.segment);

@@ -90,7 +90,7 @@ class Owner {
     uint64_t reset_at = 0;  // the last rollback (Record::LastReset) that `state` takes into account
     std::map<SumKind, Sum> sums;
     StepBroadcaster::Subscribers subscribers;
-    double opens_at = 0;  // a new owner makes no step before this time
+    double first_step_at = 0;  // a new owner makes no step before this time
     bool is_reducing = false;
   };
 

@@ -23,7 +23,9 @@
 // removes nothing: Prune does that once the outer step exists. `held_` maps a peer and a slot (its
 // own update, its sum, or its sum for a consensus) to the message, the replicas in it (`senders`),
 // and its time of arrival (`since`). An update's `run_step` is the training step at which it was
-// made, and `sets_weights` says that the script has overwritten the weights.
+// made, and `sets_weights` says that the script has overwritten the weights. In `context_`,
+// `trainer` has the present step, its duration and the sync interval (`local_steps`), and `latency`
+// is the usual time from an update to its outer step. Times are in seconds.
 #include "client/src/global/exchange/pending_updates.h"
 
 #include <algorithm>
@@ -145,11 +147,11 @@ double PendingUpdates::Grace() const {
 
 // Whether all awaited replicas have sent their update, or the deadline for the rest has passed. In
 // the second case the rest are marked as absent, so that later outer steps do not wait for them.
-bool PendingUpdates::HasWaitedEnough(std::optional<uint64_t> site) {
+bool PendingUpdates::TryToEndWait(std::optional<uint64_t> site) {
   const std::map<PeerId, double> arrivals = Arrivals();
   std::vector<double> arrival_times;
   std::vector<Peer*> missing;
-  size_t missing_remote = 0;
+  size_t missing_remote = 0;  // those of them in other sites
   double last_arrival = 0;
   for (auto& [id, peer] : context_.membership.peers()) {
     const auto arrival = arrivals.find(id);
@@ -183,7 +185,8 @@ bool PendingUpdates::HasWaitedEnough(std::optional<uint64_t> site) {
   if (context_.now < deadline) return false;
   for (Peer* peer : missing) {
     peer->is_absent = true;
-    // The replica stays in the mean's divisor for a while, because its update may still come.
+    // A replica counts in the mean's divisor until shortly after its `step`. Its update may still
+    // come, so that is extended.
     peer->step = std::max(peer->step, trainer.step);
   }
   return true;
@@ -224,15 +227,18 @@ bool PendingUpdates::DelayResets(std::optional<uint64_t> site, Choice* chosen) c
   // The majority is counted among the replicas that train. A delegate counts only its own site.
   const size_t replicas = std::ranges::count_if(context_.membership.peers(), [&](const auto& each) {
     const Peer& peer = each.second;
-    return peer.trains() && peer.member.site == site.value_or(peer.member.site);
+    return peer.trains() && (!site.has_value() || peer.member.site == *site);
   });
   // An owner simply drops the older updates. A delegate must first send them as a sum of their own,
   // because it cannot know whether the reset will win in the whole run.
-  const bool has_won = 2 * supporting > replicas && (!site.has_value() || older == 0);
+  const bool must_send_older_first = site.has_value() && older != 0;
+  const bool has_won = 2 * supporting > replicas && !must_send_older_first;
   const bool has_lost = 2 * opposing >= replicas;
   const TrainerState& trainer = context_.trainer;
   const double wait =
       kResetWaits * (context_.ReplyTimeout() + trainer.local_steps * trainer.step_seconds);
+  // StepsSince counts the outer steps since the sender's version. It is empty if that version is
+  // unknown here, and the comparison is then false.
   const bool is_overdue =
       context_.now >= first->since + wait ||
       model.StepsSince(first->update.segment, first->update.version.id) >= kSetDelayMax;
@@ -251,24 +257,26 @@ bool PendingUpdates::DelayResets(std::optional<uint64_t> site, Choice* chosen) c
 PendingUpdates::Choice PendingUpdates::ChooseTraining(std::optional<uint64_t> site) {
   // Only the owner takes sums. A delegate combines plain updates.
   Choice chosen = Usable(/*consensus=*/0, /*takes_sums=*/!site.has_value());
-  if (chosen.empty() || !HasWaitedEnough(site)) return {};
-  if (DelayResets(site, &chosen)) return chosen;
+  if (chosen.empty() || !TryToEndWait(site)) return {};
+  // If there is a reset, its rule alone decides. The rest is for other updates that set weights.
+  const bool has_reset = DelayResets(site, &chosen);
+  if (has_reset) return chosen;
   // The earliest training steps among the updates that set weights, and among the others.
   uint64_t first_set_step = UINT64_MAX;
   uint64_t first_ordinary_step = UINT64_MAX;
+  bool has_waited_too_long = false;
   for (const Held* held : chosen) {
     const UpdateMessage& update = held->update;
     if (!update.sets_weights) {
       first_ordinary_step = std::min(first_ordinary_step, update.run_step);
       continue;
     }
-    const bool is_overdue =
+    first_set_step = std::min(first_set_step, update.run_step);
+    has_waited_too_long |=
         context_.model.StepsSince(update.segment, update.version.id) >= kSetDelayMax;
-    // The step 0 makes the test below fail, which releases an update that has waited too long.
-    first_set_step = std::min(first_set_step, is_overdue ? 0 : update.run_step);
   }
   // A replica with an earlier update may be about to set its weights, too.
-  if (first_ordinary_step < first_set_step)
+  if (first_ordinary_step < first_set_step && !has_waited_too_long)
     std::erase_if(chosen, [](const Held* held) { return held->update.sets_weights; });
   return chosen;
 }
@@ -299,7 +307,7 @@ PendingUpdates::Choice PendingUpdates::ChooseConsensus(std::optional<uint64_t> s
       last_arrival = std::max(last_arrival, held->since);
     }
     if (members >= chosen.front()->update.consensus_members) return chosen;
-    if (!site.has_value()) continue;
+    if (!site.has_value()) continue;  // an owner needs all members, and a delegate only its site
     const auto trains_in_site = [&](const auto& each) {
       return each.second.member.site == site && each.second.trains();
     };

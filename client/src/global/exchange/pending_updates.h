@@ -66,7 +66,8 @@ class PendingUpdates {
   std::map<PeerId, double> Arrivals() const;
   // How long stragglers are awaited after the majority has arrived.
   double Grace() const;
-  bool HasWaitedEnough(std::optional<uint64_t> site);
+  // Returns whether the wait for updates is over, and then marks the missing replicas as absent.
+  bool TryToEndWait(std::optional<uint64_t> site);
   // Removes from `chosen` the resets that must wait. Returns whether it contained any reset.
   bool DelayResets(std::optional<uint64_t> site, Choice* chosen) const;
 

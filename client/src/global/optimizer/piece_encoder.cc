@@ -7,6 +7,14 @@
 //   while the momentum's part goes into the residual;
 // - a *sum*: the mean of the replicas behind one uplink, which another replica then reduces
 //   further.
+//
+// A contribution's flags say what has made its change: kReset a rollback by the script, kLoaded a
+// smaller load that supports other replicas' rollbacks, and kPlain anything but an optimizer.
+// kExact asks for 32 bits, kTrusted forbids clipping, and kSpike marks an abnormally large update.
+//
+// `state_` is the outer optimizer's momentum and residual, which last from one step to the next.
+// `mean_.values` is the average, and `mean_.training` sums only the changes that optimizers have
+// made. A *statistic* is a buffer such as BatchNorm's running mean.
 #include "client/src/global/optimizer/piece_encoder.h"
 
 #include <algorithm>
@@ -47,18 +55,23 @@ class PieceEncoder {
         index_(index),
         contributions_(std::move(contributions)) {}
 
+  // Appends the piece's outer step, in training or in a consensus.
   void AppendStep(Code* code) {
     const bool is_consensus = reduction_.is_consensus();
+    // The mean and the votes count at least this many replicas, of which some may be missing.
     const double replicas = reduction_.replicas_min();
     // If most scripts have rolled back or overwritten the weights, the momentum is obsolete.
     const bool is_reset = IsMajority(contributions_, replicas, &Contribution::is_reset);
     if (is_reset || (!is_consensus && IsMajority(contributions_, replicas, IsUnannouncedEdit)))
       ClearState();
+    // A rollback must arrive in full, so missing replicas do not dilute it.
     Average(is_reset ? 0 : replicas);
-    // A statistic, such as BatchNorm's running mean, travels as values and not as a difference.
+    // A statistic travels as values and not as a difference, so "no change" is its present value.
     if (piece_.is_statistic && contributions_.empty())
       std::ranges::copy(global_, mean_.values.begin());
 
+    // Quantize sends `mean_.values`. In training `step` is that same memory, so the momentum is
+    // sent, too. In a consensus it is a copy, and the momentum ends up in the residual.
     std::span<float> step = mean_.values;
     if (is_consensus) {
       step = scratch_.Take(piece_.size());
@@ -72,6 +85,8 @@ class PieceEncoder {
     Quantize(step, &(*code)[offset]);
   }
 
+  // Appends the piece's sum, with the flags and the mean weight decay of its contributions. Without
+  // any contribution the piece has 0 bits, which means no values.
   void AppendSum(Code* code) {
     Average(reduction_.result.weight);
     uint8_t flags = SpikeFlag();
@@ -111,6 +126,7 @@ class PieceEncoder {
     if (!state_.residual.empty()) std::ranges::fill(SliceOf(state_.residual), 0);
   }
 
+  // Drops the contributions that are not finite, and sets `mean_` and `has_moved_` from the rest.
   void Average(double replicas_min) {
     DropNonFinite(piece_.size(), &contributions_);
     const MeanOptions options = {.replicas_min = replicas_min,
@@ -121,6 +137,7 @@ class PieceEncoder {
     has_moved_ = Rms(mean_.values) > 0;
   }
 
+  // Adds the momentum to `step`, by the user's rule if there is one, and otherwise adaptively.
   void AddMomentum(std::span<float> step) {
     if (const std::optional<FixedMomentum>& rule = reduction_.fixed_momentum) {
       if (rule->lead != 0) AddFixedMomentum(*rule, mean_, SliceOf(state_.momentum), step);
@@ -142,8 +159,8 @@ class PieceEncoder {
     const bool is_exact = PieceCode{code}.bits() == 32;
     // Weights that no replica has changed must stay as they are, and one replica's exact update
     // leaves no error.
-    const bool uses_residual =
-        !piece_.is_statistic && has_moved_ && (mean_.replica_share < 1 || !is_exact);
+    const bool is_one_exact_update = is_exact && mean_.replica_share >= 1;
+    const bool uses_residual = !piece_.is_statistic && has_moved_ && !is_one_exact_update;
     const auto residual = uses_residual ? SliceOf(state_.residual) : std::span<uint16_t>();
     // Weights that the scripts have set must arrive without the error of earlier training.
     if (is_exact && mean_.training.replicas == 0) std::ranges::fill(residual, 0);

@@ -7,13 +7,17 @@
 // *outer step*, which all replicas add to their copies.
 //
 // The components are `updates_` (this replica's own updates), `owner_` (its work as an owner),
-// `repair_` (fetching what it has missed), and `consensus_` (exact averages on request).
+// `repair_` (fetching what it has missed), and `consensus_` (an exact average of all replicas,
+// called a *consensus*). They share `context_`, which has the model, the peers, the outgoing
+// messages and the time. Each outer step gives its segment a new *version*.
 //
 // Three conditions take a replica's segments away:
 // - A peer is *silent* if it has not replied in time. Any datagram from it ends that.
 // - This replica is *slow* while most of its updates miss their outer step. If most others are
 //   fast, it is then *left out*, and nobody waits for its updates.
-// - This replica is *quantized* while it joins and has only an 8-bit copy of the model.
+// - This replica is *quantized* from the start of its join until it has the exact model. It first
+//   fetches an 8-bit copy (Stage::kQuantized). It then either waits for the exact one (kExact), or
+//   trains while that arrives (kBrief). The stage kDone means that no join is under way.
 // Each datagram tells its receiver the last two. A *hello* is a message that only serves to do
 // that, or to ask for a sign of life.
 //
@@ -35,8 +39,8 @@ constexpr double kGapSecondsMax = 0.5;
 
 // Advances the protocol's clock, and runs the timers if they are due.
 void Protocol::SetTime(double now) {
-  const double elapsed = now - clock_;
-  clock_ = now;
+  const double elapsed = now - callers_time_;
+  callers_time_ = now;
   context_.now += std::clamp(elapsed, 0.0, kGapSecondsMax);
   // Half a tick suffices, so that a caller that wakes slightly early does not skip a tick.
   // TimerSlowdown is 1, and rises up to 6 while the daemon is overloaded.
@@ -60,14 +64,16 @@ void Protocol::Tick() {
 void Protocol::CheckOwnSpeed() {
   Peer* const own = context_.membership.Find(context_.membership.self());
   if (own == nullptr) return;
+  // A replica that lacks the newest version of most segments sends too few updates to measure their
+  // lateness. If that lasts, they all count as late. A slow replica or a joiner is expected to lag.
   const bool should_keep_up = !own->is_slow && own->member.is_joining == 0;
-  // If most segments have been outdated for too long, all updates count as late.
   if (slow_link_.TrackBacklog(context_.now, should_keep_up && repair_.IsBehindInMost()))
     updates_.CountAllAsLate();
   slow_link_.Update(context_.now, updates_.lateness(), own->is_slow);
   // is_late() is the new verdict, and is_slow the one that the others have been told.
   if (slow_link_.is_late() == own->is_slow) return;
-  if (own->is_slow && !MayOwnAgain()) return;
+  const bool has_recovered = own->is_slow;
+  if (has_recovered && !MayOwnAgain()) return;
   own->is_slow = slow_link_.is_late();
   if (own->is_slow) {
     slow_link_.BackOff(context_.now);  // it stays slow for longer after each relapse
@@ -97,23 +103,24 @@ void Protocol::AdvanceJoin() {
 }
 
 // Decides at which precision this replica fetches the segments that it lacks:
-// - Exact during a consensus, and in normal training.
-// - At 8 bits until a joiner has entered the run, and while a slow replica is still late. A joiner
-//   needs its link for the optimizer's state first.
-// - Otherwise a replica with 8-bit values trains on, and *refines* a few segments at a time. That
-//   is a joiner that has not waited for the exact model (Stage::kBrief), or a slow one that
-//   recovers.
+// - kExact during a consensus, and in normal training.
+// - kQuantized (8 bits) until a joiner has entered the run, because it needs its link for the
+//   optimizer's state first. Also while a replica that is left out is still late.
+// - kRefining trains on from 8-bit values, and makes a few segments at a time exact. That is for a
+//   joiner that has not waited for the exact model, and for a replica whose link has recovered.
 void Protocol::ChoosePrecision() {
   const Peer* const own = context_.membership.own();
-  const bool is_brief = join_progress_.stage() == JoinProgress::Stage::kBrief;
-  const bool is_entering = join_progress_.stage() == JoinProgress::Stage::kQuantized ||
-                           (is_brief && (own == nullptr || own->member.is_joining != 0));
-  const bool is_slow = context_.is_left_out() && context_.membership.owned_parameters() == 0;
+  const bool is_brief_join = join_progress_.stage() == JoinProgress::Stage::kBrief;
+  const bool is_in_run = own != nullptr && own->member.is_joining == 0;  // as its daemon says
+  const bool is_entering =
+      join_progress_.stage() == JoinProgress::Stage::kQuantized || (is_brief_join && !is_in_run);
+  // An owner needs exact values, so a replica is treated as left out only once it owns nothing.
+  const bool is_left_out = context_.is_left_out() && context_.membership.owned_parameters() == 0;
   if (consensus_.state() != ConsensusExchange::State::kNone)
     return repair_.SetPrecision(Precision::kExact);
-  if (is_entering || (is_slow && slow_link_.is_late()))
+  if (is_entering || (is_left_out && slow_link_.is_late()))
     return repair_.SetPrecision(Precision::kQuantized);
-  repair_.SetPrecision(is_brief || is_slow ? Precision::kRefining : Precision::kExact);
+  repair_.SetPrecision(is_brief_join || is_left_out ? Precision::kRefining : Precision::kExact);
 }
 
 void Protocol::SendHelloToAll() {
@@ -144,6 +151,7 @@ void Protocol::Reassign() {
   const auto has_moved = [&](uint32_t k) {
     return old_owners[k] != membership.owners()[k] || old_targets[k] != membership.targets()[k];
   };
+  // Updates that are still queued for their old target are taken back.
   for (const PeerId id : membership.Others()) {
     context_.outbox.Withdraw(id, [&](const Message& message) {
       const auto* update = std::get_if<UpdateMessage>(&message);
@@ -163,16 +171,16 @@ void Protocol::Reassign() {
 void Protocol::Receive(PeerId from, const Datagram& datagram, const std::function<void()>& pause) {
   Peer* const peer = context_.membership.Find(from);
   if (peer == nullptr || from == context_.membership.self()) return;
-  peer->requested_at = INFINITY;  // any datagram counts as a reply
+  peer->requested_at = INFINITY;  // no request is open now, since any datagram counts as a reply
   const bool was_silent = std::exchange(peer->is_silent, false);
   // More outer steps would clog the link of a peer that has turned slow. It now has to ask for
   // them.
   if (datagram.is_slow && !peer->is_slow) owner_.Unsubscribe(from);
-  const bool has_news =
+  const bool has_new_flags =
       peer->is_slow != datagram.is_slow || peer->is_quantized != datagram.is_quantized;
   peer->is_slow = datagram.is_slow;
   peer->is_quantized = datagram.is_quantized;
-  if (has_news || was_silent) Reassign();
+  if (has_new_flags || was_silent) Reassign();
   for (const Message& message : datagram.messages) {
     Dispatch(from, message);
     if (join_progress_.stage() != JoinProgress::Stage::kDone) AdvanceJoin();
@@ -212,7 +220,7 @@ void Protocol::Handle(PeerId from, const HelloMessage& hello) {
   if (hello.consensus_step != 0) context_.consensus_step = hello.consensus_step;
   if (hello.pauses_updates) {
     context_.membership.Find(from)->is_absent = true;
-    owner_.Tick();
+    owner_.Tick();  // some outer steps may have waited only for this peer
   }
   if (hello.needs_reply) context_.outbox.Post(from, HelloMessage{});
 }
@@ -221,7 +229,8 @@ void Protocol::Handle(PeerId from, const HelloMessage& hello) {
 void Protocol::Handle(PeerId from, const UpdateMessage& update) {
   if (update.consensus != 0) NoteBulkMessage();
   repair_.CompareVersion(from, update.segment, update.version);
-  // If the update is already settled, its sender has missed that step and should ask for it.
+  // AddUpdate refuses an update that an outer step has already included or dropped. Its sender has
+  // then missed that step, and is told the version so that it asks for it.
   if (!owner_.AddUpdate(from, update)) repair_.SendVersion(from, update.segment);
 }
 
@@ -230,7 +239,7 @@ void Protocol::Handle(PeerId from, const UpdateMessage& update) {
 void Protocol::Handle(PeerId from, const StepMessage& step) {
   if (step.consensus != 0) NoteBulkMessage();
   if (step.parent.id == context_.model.VersionOf(step.segment).id) return AddStep(step);
-  repair_.CompareVersion(from, step.segment, After(step));
+  repair_.CompareVersion(from, step.segment, After(step));  // the version that the step leads to
 }
 
 void Protocol::Handle(PeerId from, const RepairRequest& request) {
@@ -267,7 +276,8 @@ void Protocol::OnVersionChanged(uint32_t segment) {
   consensus_.OnVersionChanged(segment);
 }
 
-// Returns the next datagram to send, with this replica's current flags.
+// Returns the next datagram to send, with this replica's current flags, and its receiver. The
+// caller chooses `ticket` to identify it, and later passes that to Sent.
 std::optional<std::pair<PeerId, Datagram>> Protocol::TakeDatagram(uint32_t ticket,
                                                                   const Outbox::Limits& limits) {
   auto taken = context_.outbox.Take(ticket, limits);
@@ -296,8 +306,9 @@ bool Protocol::HasSentAll() const {
   });
 }
 
-// Returns the inputs of an outer step that is ready to be computed. An owner makes no step while
-// its own values of the segment are outdated or quantized.
+// Returns a Reduction: the inputs of an outer step that is ready to be computed. Another thread
+// computes it without the lock, and passes it to Finish. An owner makes no step while its own
+// values of the segment are outdated or quantized.
 std::optional<Reduction> Protocol::TakeReduction() {
   while (const std::optional<uint32_t> segment = owner_.TakeCandidate()) {
     if (repair_.IsBehind(*segment) || context_.model.is_quantized(*segment)) continue;

@@ -141,7 +141,7 @@ class Protocol {
   SlowLinkDetector slow_link_;
   PinnedSegments pins_{context_.model.layout().count()};
 
-  double clock_ = 0;  // the last argument of SetTime
+  double callers_time_ = 0;  // the last argument of SetTime
   double ticked_at_ = 0;
 };
 

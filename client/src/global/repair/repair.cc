@@ -12,9 +12,20 @@
 //    or with the missing steps and its version (OnVersion).
 // 4. OnVersionChanged closes the gap.
 //
-// Version::training is a segment's logical clock, and is 0 while it has no values. A network
-// partition forks its history into *branches*. A replica on a much slower link than most is *left
-// out*: it owns no segments.
+// A Gap has the peer to ask (`source`, or 0 for none yet), the newest `version` that is known to
+// exist, and the number of sources that have failed. `window_` has the open requests, and limits
+// their number. `precision_` says what becomes of quantized segments: they may stay so
+// (kQuantized), become exact a few at a time (kRefining), or are all behind until they are exact
+// (kExact).
+//
+// Terms:
+// - A Version has an `id`, which hashes the segment's history, and `training`, a logical clock that
+//   is 0 while it has no values. A network partition forks the history into *branches*, of which
+//   the one with the greater version wins.
+// - A replica on a much slower link than most is *left out*: it owns no segments.
+// - A peer is *silent* if it has not replied in time.
+// - A segment's *target* is where this replica sends its updates: the owner, or a *delegate* that
+//   collects them behind a shared uplink. The id 0 means that there is none.
 #include "client/src/global/repair/repair.h"
 
 #include "client/src/global/repair/branch_merge.h"
@@ -53,13 +64,14 @@ void Repair::CompareVersion(PeerId from, uint32_t segment, const Version& versio
     context_.model.Confirm(segment, version);
     OnVersionChanged(segment);
   } else if (version > own) {
-    // A second quantized copy would only delay a joiner's first step.
+    // Only joiners and replicas that are left out accept quantized values. If a joiner has values
+    // already, a second quantized copy would only delay its first step.
     const bool is_joining = accepts_quantized() && !context_.is_left_out();
     if (is_joining && own.training != 0) return;
     Gap& gap = gaps_[segment];
     if (version <= gap.version) return;
     gap.version = version;
-    if (!window_.IsOpen(segment)) gap.source = from;
+    if (!window_.IsOpen(segment)) gap.source = from;  // an open request keeps its source
   } else if (!context_.model.StepsSince(segment, version.id).has_value()) {
     SendVersion(from, segment);
   }
@@ -81,6 +93,7 @@ void Repair::OnVersionChanged(uint32_t segment) {
   }
   const auto found = gaps_.find(segment);
   if (found == gaps_.end() || found->second.version > context_.model.VersionOf(segment)) return;
+  // This ends the request, if it is still open. OnCopy has already ended one that a copy answers.
   window_.CloseWithSteps(segment, gaps_.size());
   gaps_.erase(found);
 }
@@ -94,6 +107,7 @@ void Repair::SendRequest(PeerId to, uint32_t segment) {
       .version = model.VersionOf(segment),
       .accepts_quantized = accepts_quantized(),
       .needs_copy = !accepts_quantized() && model.is_quantized(segment),
+      // Without this, a peer sends a replica that is left out only one reply at a time.
       .has_room = precision_ == Precision::kRefining || !window_.was_last_reply_slow()};
   if (const UpdateMessage* update = updates_.Find(segment)) request.open_update = update->id();
   Peer& peer = *context_.membership.Find(to);
@@ -102,9 +116,7 @@ void Repair::SendRequest(PeerId to, uint32_t segment) {
   context_.outbox.Post(to, request);
 }
 
-// This replica's update has had no outer step for too long. Asks the replica that should have it
-// whether it was lost. That is the owner, or a *delegate*, which collects updates behind one
-// uplink.
+// This replica's update has had no outer step for too long. Asks its target whether it was lost.
 void Repair::Probe(uint32_t segment) {
   const PeerId to = context_.membership.targets()[segment];
   // Each replica must detect a silent owner by itself, even if it only talks to a delegate.
@@ -122,12 +134,14 @@ void Repair::Probe(uint32_t segment) {
   if (!context_.is_left_out()) {
     SendRequest(to, segment);
   } else if (context_.outbox.Unsent(to, segment) == 0) {
-    // On a slow link the question waits for room in the window, like any other request.
+    // On a slow link the question is pointless while the update is still queued here. Afterwards it
+    // waits for room in the window, like any other request.
     gaps_[segment] = {.source = to};
   }
 }
 
-// A request may also show that the peer is ahead of this replica.
+// Answers a peer's request, which may also show that the peer is ahead of this replica. `servable`
+// is this replica's version, or the empty one if it has no exact values.
 void Repair::OnRequest(PeerId from, const RepairRequest& request) {
   const Version servable = ServableVersion(context_.model, request.segment);
   if (request.version > servable) CompareVersion(from, request.segment, request.version);
@@ -138,11 +152,13 @@ void Repair::OnRequest(PeerId from, const RepairRequest& request) {
 void Repair::OnVersion(PeerId from, const VersionMessage& announced) {
   const uint32_t segment = announced.segment;
   const auto gap = gaps_.find(segment);
+  // The peer's own latency helps to tell its delay from that of this replica's link.
   if (announced.is_reply)
     context_.others_latency = 1e-3 * static_cast<double>(announced.status.latency_ms);
   if (announced.is_reply && gap != gaps_.end() && gap->second.source == from) {
-    // The gap closes, and reopens below if the segment still lacks something. A source that has no
-    // values counts as a failed try.
+    // The source has sent all it has, so the gap forgets that source and the version that it has
+    // waited for. OnVersionChanged then closes it, unless the segment needs a copy. CompareVersion
+    // opens it again if the source is still ahead. A source without values counts as a failed try.
     const bool has_failed = announced.version.training == 0;
     gap->second = {.failures = gap->second.failures + (has_failed ? 1 : 0)};
     window_.Cancel(segment);
@@ -179,7 +195,7 @@ bool Repair::OnCopy(PeerId from, const CopyMessage& copy) {
   if (copy.version() <= own) return false;
   const bool merges = ShouldMergeBranch(context_, copy);
   context_.model.TakeCopy(copy, merges);
-  if (own.training != 0) ++context_.counts.repairs;
+  if (own.training != 0) ++context_.counts.repairs;  // a joiner's first copy is no repair
   updates_.FollowCopy(segment, merges);
   ResendUpdateIfLost(from, segment, copy.status);
   return true;
@@ -214,12 +230,13 @@ bool Repair::MayAdopt(uint32_t segment) const {
          std::ranges::none_of(context_.membership.peers(), may_return);
 }
 
-// Gives the gap a source that replies, unless it has one. Opens the gap if there is none.
+// Gives the gap a source that replies, unless it has one. Opens the gap if there is none. If all
+// peers have failed, an owner adopts its quantized values, which can close the gap.
 void Repair::FindSource(uint32_t segment) {
   Gap& gap = gaps_[segment];
   const Peer* const source = context_.membership.Find(gap.source);
   if (source != nullptr && !source->is_silent) return;
-  if (gap.source != 0) ++gap.failures;
+  if (gap.source != 0) ++gap.failures;  // that source has left, or is silent
   const PeerId chosen = ChooseSource(segment, gap.failures);
   // Only every second try goes to another peer, hence the factor 2.
   const bool has_tried_all = chosen == 0 || gap.failures > 2 * context_.membership.peers().size();
@@ -257,19 +274,22 @@ void Repair::Tick() {
   for (const uint32_t segment : round_robin_.Next(gaps_)) FindSource(segment);
 }
 
-// Sends the requests for which the window has room. A slow link never catches up with all segments,
-// so the gaps are served in round-robin order.
-void Repair::Advance() {
-  const size_t open_max = window_.Limit();
+// A replica that refines its model opens gaps for only as many quantized segments as it can
+// request, in round-robin order.
+void Repair::OpenGapsToRefine(size_t open_max) {
   const std::set<uint32_t>& quantized = context_.model.quantized();
-  // A replica that refines its model opens gaps for only as many quantized segments as it can
-  // request.
-  while (precision_ == Precision::kRefining &&
-         gaps_.size() < std::min(open_max, quantized.size())) {
+  while (gaps_.size() < std::min(open_max, quantized.size())) {
     const auto found = quantized.upper_bound(last_refined_);
     last_refined_ = found != quantized.end() ? *found : *quantized.begin();
     FindSource(last_refined_);
   }
+}
+
+// Sends the requests for which the window has room. A slow link never catches up with all segments,
+// so the gaps are served in round-robin order.
+void Repair::Advance() {
+  const size_t open_max = window_.Limit();
+  if (precision_ == Precision::kRefining) OpenGapsToRefine(open_max);
   // Nothing is left to do if every gap has an open request.
   if (window_.open_count() == gaps_.size()) return;
   auto next = gaps_.upper_bound(last_requested_);
@@ -277,7 +297,7 @@ void Repair::Advance() {
     if (next == gaps_.end()) next = gaps_.begin();
     const auto& [segment, gap] = *next;
     if (k == kGapsPerCallMax) {
-      last_requested_ = segment - 1;
+      last_requested_ = segment - 1;  // the next call begins with this segment
       return;
     }
     const bool has_source = context_.membership.Find(gap.source) != nullptr;

@@ -85,8 +85,11 @@ class Repair {
   void ResendUpdateIfLost(PeerId from, uint32_t segment, const RepairStatus& status);
   // Returns the peer to ask after that many failed attempts, or 0 if there is none.
   PeerId ChooseSource(uint32_t segment, uint32_t failures) const;
-  // Gives the gap a responsive source, unless it has one.
+  // Gives the gap a responsive source, unless it has one. It opens the gap if necessary, and adopts
+  // the quantized values if all sources have failed.
   void FindSource(uint32_t segment);
+  // The part of Advance that opens gaps for quantized segments, up to `open_max` gaps in all.
+  void OpenGapsToRefine(size_t open_max);
   // Whether an owner may declare its quantized values final, because nobody has exact ones.
   bool MayAdopt(uint32_t segment) const;
 

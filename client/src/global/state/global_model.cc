@@ -14,9 +14,11 @@
 // - A *copy* is a message with all values of a segment, either exact or *quantized* to 8 bits.
 // - A segment's *record* holds its version, and says which updates it has settled.
 // - Version::training is a segment's logical clock. It counts the optimizer steps of all updates in
-//   the segment, and is 0 while the segment has no values.
+//   the segment, and is 0 while the segment has no values. Version::id hashes the segment's
+//   history, so equal ids mean equal values.
 // - A piece's *peak* is the largest change that one outer step has made to it, relative to its
 //   norm. It tells training from scratch (large) from fine-tuning (small).
+// - The *regime* is which of those two the run is known to be, if any.
 // - A *consensus* is an exact average of all replicas, which a script requests.
 //
 // Call order: a replica either starts the run (Found), or joins it (BeginJoin, then TakeCopy or
@@ -26,8 +28,8 @@
 // State:
 // - `values_` is g. For each segment, `segments_` has the record, the last kStepsRemembered
 //   versions (`earlier`), and the last few `steps`, both with the newest last.
-// - `changes_` has, by segment, what x still lacks of g. It is filled only while `is_followed_`,
-//   and the trainer erases each entry that it has applied.
+// - `changes_` has, by segment, what x still lacks of g. It is filled from BeginFollowing until
+//   BeginJoin (`queues_changes_`), and the trainer erases each entry that it has applied.
 // - `quantized_` lists the segments that have only 8-bit values.
 // - `changed_segments_` lists the segments that TakeChangedSegments returns next, and
 //   `has_changed_` keeps duplicates out of it.
@@ -85,8 +87,9 @@ GlobalModel::GlobalModel(const Layout* layout)
   }
 }
 
-// Adds the segment to two totals (`sign` = 1), or removes it from them (-1): the segments without
-// values, and the balance of matrix weights that look like training from scratch.
+// Adds the segment to two totals (`sign` = 1), or removes it from them (-1). `missing_` counts the
+// segments without values. `from_scratch_balance_` is the number of matrix weights that look like
+// training from scratch, minus the number of the others.
 void GlobalModel::AddToTotals(uint32_t segment, int sign) {
   if (VersionOf(segment).training == 0) missing_ += sign;
   const std::vector<Piece>& pieces = layout_.segments[segment].pieces;
@@ -94,7 +97,7 @@ void GlobalModel::AddToTotals(uint32_t segment, int sign) {
     const Piece& piece = pieces[k];
     // A peak of at least kTrainingPeak speaks for training from scratch, and a lower one against.
     const int vote = RecordOf(segment).pieces[k].peak >= kTrainingPeak ? sign : -sign;
-    if (piece.is_matrix) scratch_surplus_ += vote * int64_t{piece.size()};
+    if (piece.is_matrix) from_scratch_balance_ += vote * int64_t{piece.size()};
   }
 }
 
@@ -105,7 +108,8 @@ void GlobalModel::EditRecord(uint32_t segment, const Edit& edit) {
   AddToTotals(segment, -1);
   edit(segments_[segment].record);
   AddToTotals(segment, 1);
-  // Special values of a peak say that the run is known to be pretraining or fine-tuning.
+  // The regime travels in the records: a peak above 1 or below 0 stands for a known regime. That is
+  // how a joiner learns it.
   ProposeRegime(RegimeOf(RecordOf(segment).pieces.front().peak));
   if (!has_changed_[segment]) changed_segments_.push_back(segment);
   has_changed_[segment] = true;
@@ -116,7 +120,9 @@ std::vector<uint32_t> GlobalModel::TakeChangedSegments() {
   return std::exchange(changed_segments_, {});
 }
 
-void GlobalModel::ForgetSteps(uint32_t segment) {
+// Discards the segment's earlier versions and steps. It also clears the mark as quantized, which
+// TakeCopy sets again if the new values are.
+void GlobalModel::ResetHistory(uint32_t segment) {
   segments_[segment].earlier.clear();
   segments_[segment].steps.clear();
   quantized_.erase(segment);
@@ -157,18 +163,19 @@ void GlobalModel::Found(uint64_t step) {
 // stays, so a segment that is still current need not be fetched again.
 void GlobalModel::BeginJoin() {
   for (uint32_t k = 0; k < layout_.count(); ++k) {
-    Confirm(k, {.id = is_quantized(k) ? 0 : VersionOf(k).id});
-    ForgetSteps(k);
+    const Version without_clock = {.id = is_quantized(k) ? 0 : VersionOf(k).id};
+    EditRecord(k, [&](Record& record) { record.version = without_clock; });
+    ResetHistory(k);
   }
   changes_.clear();
-  is_followed_ = false;
+  queues_changes_ = false;
   regime_ = Regime::kAdaptive;
 }
 
 // x is about to be set to g. So the queued changes are obsolete, and each later one must be queued.
 void GlobalModel::BeginFollowing() {
   changes_.clear();
-  is_followed_ = true;
+  queues_changes_ = true;
 }
 
 // Discards all versions, because the values are about to be overwritten. The peaks stay, so that a
@@ -179,7 +186,7 @@ void GlobalModel::Forget() {
       record = {.version = {}, .pieces = std::move(record.pieces)};
       for (Record::Piece& piece : record.pieces) piece.reset_at = 0;
     });
-    ForgetSteps(k);
+    ResetHistory(k);
   }
 }
 
@@ -199,7 +206,8 @@ bool GlobalModel::IsLongPast(uint32_t segment, uint64_t training) const {
   return earlier.size() == kStepsRemembered && training < earlier.front().training;
 }
 
-// Adds an outer step to g, enters it in the segment's record and history, and queues it for x.
+// Adds an outer step to g, enters it in the segment's record and history, and queues it for x. With
+// `is_owner` it keeps a longer history, because replicas that miss steps ask this one for them.
 void GlobalModel::AddStep(const StepMessage& step, bool is_owner) {
   WEIGHTMESH_INVARIANT(step.parent.id == VersionOf(step.segment).id);
   const Segment& segment = layout_.segments[step.segment];
@@ -213,21 +221,22 @@ void GlobalModel::AddStep(const StepMessage& step, bool is_owner) {
     // The tags name the updates that the step has included or dropped.
     record.Add(step.tags);
     for (size_t k = 0; k < codes.size(); ++k) {
+      if (std::isfinite(codes[k].peak())) record.pieces[k].peak = codes[k].peak();
       // kReset says that most replicas have loaded other weights, so updates that began before
       // `reset_at` will be dropped.
-      if (std::isfinite(codes[k].peak())) record.pieces[k].peak = codes[k].peak();
       if ((codes[k].flags() & kReset) != 0) record.pieces[k].reset_at = record.version.training;
     }
   });
   state.steps.push_back(step);
-  // Keeps the newest steps that fit into the history's memory budget.
+  // Keeps the newest steps that fit into the history's memory budget. A small model gets more per
+  // parameter, up to kFreeHistoryBytes in all.
   const double bytes_per_parameter =
       std::clamp(kFreeHistoryBytes / static_cast<double>(values_.size()),
                  is_owner ? kOwnersHistoryBytes : kOthersHistoryBytes, kHistoryBytesMax);
   KeepNewestSteps(kMessageHeaderBytesMax + segment.size * bytes_per_parameter, &state.steps);
   // Queues the step for x. Pieces with an abnormally large update are noted, so that a trainer that
   // has rolled back can skip them.
-  if (!is_followed_) return;
+  if (!queues_changes_) return;
   QueueChange(step.segment, step.code);
   for (size_t k = 0; k < codes.size(); ++k) {
     if ((codes[k].flags() & kSpike) != 0)
@@ -243,7 +252,7 @@ void GlobalModel::SetValues(uint32_t segment, std::vector<float> values, bool mo
     const float before = std::exchange(own[i], values[i]);
     values[i] -= before;  // `values` becomes the difference
   }
-  if (!is_followed_) return;
+  if (!queues_changes_) return;
   if (moves_weights) QueueChange(segment, EncodeSegment(layout_.segments[segment], values, 32));
   // g has changed by more than a sum of steps, so a GPU's copy of g cannot follow by adding them.
   changes_[segment].is_exact = false;
@@ -255,7 +264,7 @@ void GlobalModel::SetValues(uint32_t segment, std::vector<float> values, bool mo
 void GlobalModel::TakeCopy(const CopyMessage& copy, bool merges) {
   SetValues(copy.segment, DecodeSegment(layout_.segments[copy.segment], *copy.code), !merges);
   EditRecord(copy.segment, [&](Record& record) { record = *copy.record; });
-  ForgetSteps(copy.segment);
+  ResetHistory(copy.segment);
   if (copy.is_quantized) quantized_.insert(copy.segment);
 }
 
@@ -264,7 +273,9 @@ void GlobalModel::TakeCopy(const CopyMessage& copy, bool merges) {
 bool GlobalModel::Refine(const CopyMessage& copy) {
   const std::vector<StepMessage>& steps = StepsOf(copy.segment);
   const size_t later = StepsSince(copy.segment, copy.version().id).value_or(SIZE_MAX);
-  if (copy.is_quantized || later > steps.size() || !is_quantized(copy.segment)) return false;
+  // False if the copy's version is not in this replica's history, or its steps are no longer kept.
+  const bool can_catch_up = later <= steps.size();
+  if (copy.is_quantized || !can_catch_up || !is_quantized(copy.segment)) return false;
   quantized_.erase(copy.segment);
   const Segment& segment = layout_.segments[copy.segment];
   std::vector<float> values = DecodeSegment(segment, *copy.code);
@@ -286,7 +297,7 @@ void GlobalModel::AdoptQuantized(uint32_t segment) {
     record.version.id = HashOf(ValuesOf(segment));
     record.consensus = 0;
   });
-  ForgetSteps(segment);
+  ResetHistory(segment);
 }
 
 // Queues a step for x. A paused trainer applies no steps, so they pile up. They are replaced by

@@ -85,7 +85,7 @@ class GlobalModel {
   // How many segments have no version.
   uint32_t missing() const { return missing_; }
   // Whether most matrix weights have changed more in one exchange than they would in fine-tuning.
-  bool is_from_scratch() const { return scratch_surplus_ > 0; }
+  bool is_from_scratch() const { return from_scratch_balance_ > 0; }
   // Whether the run trains from scratch or fine-tunes.
   Regime regime() const { return regime_; }
   // Replicas may disagree about the regime, so each keeps the highest enumerator that it has seen.
@@ -134,10 +134,11 @@ class GlobalModel {
   // Each change of a record goes through here.
   template <typename Edit>
   void EditRecord(uint32_t segment, const Edit& edit);
-  // Adds the segment to missing_ and scratch_surplus_ with a `sign` of 1, or removes it with -1.
+  // Adds the segment to missing_ and from_scratch_balance_ with a `sign` of 1, or removes it with
+  // -1.
   void AddToTotals(uint32_t segment, int sign);
   // Discards the segment's history, and its mark as quantized.
-  void ForgetSteps(uint32_t segment);
+  void ResetHistory(uint32_t segment);
   // Overwrites the segment of g. With `moves_weights`, x later moves by the same difference.
   void SetValues(uint32_t segment, std::vector<float> values, bool moves_weights);
   void QueueChange(uint32_t segment, SharedCode step);
@@ -146,12 +147,12 @@ class GlobalModel {
   std::vector<float> values_;
   std::vector<State> segments_;
   std::map<uint32_t, Change> changes_;
-  bool is_followed_ = false;  // whether changes of g are queued for x
+  bool queues_changes_ = false;  // whether changes of g are queued for x
   std::set<uint32_t> quantized_;
   uint32_t missing_ = 0;
   // The number of weights in matrices that one step has changed by 4 % of their norm or more
   // (kTrainingPeak), minus the number in all other matrices.
-  int64_t scratch_surplus_ = 0;
+  int64_t from_scratch_balance_ = 0;
   Regime regime_ = Regime::kAdaptive;
   std::vector<uint32_t> changed_segments_;  // what TakeChangedSegments returns next
   std::vector<bool> has_changed_;           // by segment: whether it is in changed_segments_

@@ -40,14 +40,18 @@ std::vector<PeerId> Membership::Set(std::span<const mail::Member> members, uint6
     peer = {.member = member, .step = step};
     const auto known = before.find(member.id);
     if (known == before.end()) continue;
-    // The daemon's flag `is_joining` has gone from 0 to 1. The peer stays in `before`.
+    // The daemon's flag `is_joining` is set until the replica has entered the run.
+    const bool was_joining = known->second.member.is_joining != 0;
+    // One that joins again stays in `before`, and so is returned.
     const bool joins_again = member.is_joining > known->second.member.is_joining;
     if (joins_again) continue;
     peer = known->second;
-    // Here `peer.member` is still the previous entry. A replica that has just joined needs some
-    // time until its first update. So it is marked as absent, and no owner waits for it until then.
-    peer.is_absent |= peer.member.is_joining != 0;
-    if (peer.member.is_joining != 0) peer.step = 0;
+    // A replica that has just joined needs some time until its first update. Until then no owner
+    // waits for it, or counts it in its mean.
+    if (was_joining) {
+      peer.is_absent = true;
+      peer.step = 0;
+    }
     peer.member = member;
     before.erase(known);
   }
@@ -99,7 +103,8 @@ bool Membership::Reassign() {
     assigned_ = AssignOwners(layout_, eligible);
   }
   // This replica may be the only one that finds an owner silent. So only that owner's segments
-  // move, and all others keep the owner that the other replicas compute.
+  // move, and all others keep the owner that the other replicas compute. Each goes to the replying
+  // replica with the lowest hash for it, or to this one if there is none.
   std::erase_if(eligible, [this](PeerId id) { return peers_.at(id).is_silent; });
   std::vector<PeerId> owners = assigned_;
   for (uint32_t k = 0; k < owners.size(); ++k) {
