@@ -64,8 +64,8 @@ class GpuCoder : public Coder {
   Status Run(const Weights& weights, std::span<const ApplyPass> applies,
              std::span<const EncodePass> encodes, std::span<Measure> measures) override;
   void Invalidate(std::span<const float> global) override {
-    valid_.erase(valid_.lower_bound(global.data()),
-                 valid_.lower_bound(global.data() + global.size()));
+    cached_pieces_.erase(cached_pieces_.lower_bound(global.data()),
+                         cached_pieces_.lower_bound(global.data() + global.size()));
   }
 
  private:
@@ -90,15 +90,15 @@ class GpuCoder : public Coder {
     const size_t pass = code_bytes + tile.count * sizeof(float) + kPassExtraBytes;
     const size_t tables = applies_.size() * sizeof(ApplyPass) +
                           encodes_.size() * (sizeof(EncodePass) + sizeof(Measure));
-    return sent_ + fetched_ + tables + pass <= capacity_;
+    return upload_bytes_ + download_bytes_ + tables + pass <= capacity_;
   }
-  // The batch has what goes to the GPU at its front, and what comes back at its end. Send and
-  // RoomToFetch append to those two, and return the address on the GPU.
+  // The batch has what goes to the GPU at its front, and what comes back at its end. AddUpload and
+  // AddDownload append to those two, and return the address on the GPU.
   template <typename Value>
-  Value* Send(const Value* values, size_t count);
-  uint8_t* RoomToFetch(size_t bytes) {
-    fetched_ += AlignUp(bytes, kBatchAlignment);
-    return device_.get() + (capacity_ - fetched_);
+  Value* AddUpload(const Value* values, size_t count);
+  uint8_t* AddDownload(size_t bytes) {
+    download_bytes_ += AlignUp(bytes, kBatchAlignment);
+    return device_.get() + (capacity_ - download_bytes_);
   }
   // The host's counterpart of an address in the batch.
   const uint8_t* OnHost(const void* in_batch) const {
@@ -111,20 +111,21 @@ class GpuCoder : public Coder {
   const Gpu* const gpu_;
   const std::span<const float> global_;
   const size_t capacity_ = BatchBytes(global_.size());
+  // The batch's buffer, on both sides. A value has the same offset in each.
   PinnedArray<uint8_t> host_{gpu_};
   GpuArray<uint8_t> device_{gpu_};
-  // Only one of these two is in use.
+  // g in place, and its copy on the GPU. At most one of the two is in use.
   LockedValues host_global_{gpu_};
   GpuArray<float> device_global_{gpu_};
   // The pieces of g, by their host address, for which the GPU's copy has all steps that x has had.
-  std::set<const float*> valid_;
+  std::set<const float*> cached_pieces_;
 
   // The current batch. Its passes have the addresses that kernels use.
   std::vector<CacheFill> cache_fills_;
   std::vector<ApplyPass> applies_;
   std::vector<EncodePass> encodes_;
-  size_t sent_ = 0;     // bytes
-  size_t fetched_ = 0;  // bytes
+  size_t upload_bytes_ = 0;
+  size_t download_bytes_ = 0;
 };
 
 // Allocates the batch's buffers, and then either a copy of g on the GPU or a lock on g's pages. If
@@ -147,10 +148,10 @@ Status GpuCoder::Prepare(weightmesh_memory memory, std::string* warning) {
 }
 
 template <typename Value>
-Value* GpuCoder::Send(const Value* values, size_t count) {
+Value* GpuCoder::AddUpload(const Value* values, size_t count) {
   if (values == nullptr) return nullptr;
-  const size_t offset = sent_;
-  sent_ = AlignUp(sent_ + count * sizeof(Value), kBatchAlignment);
+  const size_t offset = upload_bytes_;
+  upload_bytes_ = AlignUp(upload_bytes_ + count * sizeof(Value), kBatchAlignment);
   std::memcpy(host_.get() + offset, values, count * sizeof(Value));
   return reinterpret_cast<Value*>(device_.get() + offset);
 }
@@ -160,21 +161,25 @@ float* GpuCoder::GlobalForKernels(const float* values, size_t count) {
   if (values == nullptr) return nullptr;
   // Reach returns null unless the values lie in locked pages.
   if (float* const in_place = host_global_.Reach(values, count)) return in_place;
-  if (device_global_.get() == nullptr) return Send(values, count);
+  if (device_global_.get() == nullptr) return AddUpload(values, count);
   float* const copy = device_global_.get() + (values - global_.data());
   // A piece that is not valid on the GPU yet is sent with this batch, and is valid from then on.
-  if (valid_.insert(values).second) cache_fills_.push_back({Send(values, count), count, copy});
+  if (cached_pieces_.insert(values).second)
+    cache_fills_.push_back({AddUpload(values, count), count, copy});
   return copy;
 }
 
-// Appends an apply pass to the batch. The kernel adds the steps to g only if that is a valid copy
-// on the GPU. In all other cases it reads values that have the steps already.
+// Appends an apply pass to the batch, with the addresses that the kernels use.
 void GpuCoder::Add(ApplyPass pass) {
-  if (pass.moves_global == 0) valid_.erase(pass.global);
-  pass.moves_global = valid_.contains(pass.global) ? 1 : 0;
+  // From the caller, `moves_global` says that g has changed by exactly these steps. If it has
+  // changed otherwise, the GPU's copy cannot follow, and must be sent again.
+  if (pass.moves_global == 0) cached_pieces_.erase(pass.global);
+  // To the kernel it says to add the steps to g. That is right only for a piece that is already on
+  // the GPU. In all other cases the kernel reads the host's values, which have the steps.
+  pass.moves_global = cached_pieces_.contains(pass.global) ? 1 : 0;
   pass.global = GlobalForKernels(pass.global, pass.tile.count);
-  for (const uint8_t*& step : pass.steps) step = Send(step, CodeBytes(step, pass.tile));
-  pass.own = Send(pass.own, CodeBytes(pass.own, pass.tile));
+  for (const uint8_t*& step : pass.steps) step = AddUpload(step, CodeBytes(step, pass.tile));
+  pass.own = AddUpload(pass.own, CodeBytes(pass.own, pass.tile));
   applies_.push_back(pass);
 }
 
@@ -183,13 +188,13 @@ void GpuCoder::FillBatch(std::span<const ApplyPass> applies, std::span<const Enc
   cache_fills_.clear();
   applies_.clear();
   encodes_.clear();
-  sent_ = fetched_ = 0;
+  upload_bytes_ = download_bytes_ = 0;
   for (; !applies.empty() && HasRoom(applies.front()); applies = applies.subspan(1))
     Add(applies.front());
   while (applies.empty() && encodes_.size() < encodes.size() && HasRoom(encodes[encodes_.size()])) {
     EncodePass pass = encodes[encodes_.size()];
     pass.global = GlobalForKernels(pass.global, pass.tile.count);
-    pass.code = RoomToFetch(CodeBytes(pass.code, pass.tile));
+    pass.code = AddDownload(CodeBytes(pass.code, pass.tile));
     encodes_.push_back(pass);
   }
 }
@@ -200,16 +205,16 @@ Status GpuCoder::Run(const Weights& weights, std::span<const ApplyPass> applies,
   while (!applies.empty() || !encodes.empty()) {
     QueuedWork work(*gpu_, weights.stream);
     FillBatch(applies, encodes);
-    const ApplyPass* const apply_table = Send(applies_.data(), applies_.size());
-    const EncodePass* const encode_table = Send(encodes_.data(), encodes_.size());
-    uint8_t* const results = RoomToFetch(encodes_.size() * sizeof(Measure));
-    work.Copy(host_.get(), sent_, device_.get());
+    const ApplyPass* const apply_table = AddUpload(applies_.data(), applies_.size());
+    const EncodePass* const encode_table = AddUpload(encodes_.data(), encodes_.size());
+    uint8_t* const results = AddDownload(encodes_.size() * sizeof(Measure));
+    work.Copy(host_.get(), upload_bytes_, device_.get());
     for (const CacheFill& each : cache_fills_) work.Copy(each.from, each.count, each.to);
     work.Launch(gpu_->kernels().apply_steps, applies_.size(), update_code::kPassThreads,
                 apply_table);
     work.Launch(gpu_->kernels().encode_updates, encodes_.size(), update_code::kPassThreads,
                 encode_table, reinterpret_cast<Measure*>(results));
-    work.Copy(results, fetched_, host_.get() + (capacity_ - fetched_));
+    work.Copy(results, download_bytes_, host_.get() + (capacity_ - download_bytes_));
     if (Status status = work.Wait("exchanging with the global model"); !status.ok()) return status;
     // Delivers the results. The caller has already written each code's header.
     for (size_t k = 0; k < encodes_.size(); ++k) {

@@ -16,7 +16,10 @@
 // - For the transfer, a fragment is cut into *segments*, each fetched separately, and those into
 //   *blocks*, each with a checksum. A *range* is up to 2,048 values of a block that share one
 //   quantization header, and a *piece* is the part of one tensor in a range.
-// - A *row* describes one segment of one peer.
+// - A *row* tells the kernels where one segment lies, and how its checksums are seeded. Publish has
+//   one for each own segment, and Apply one for each segment of each peer. `host_rows_` is the
+//   host's copy of the table `rows_`.
+// - A Delivery points to one peer's data for one segment, and its `snapshot` is null if none came.
 // - A *part* is the part of one tensor in the whole fragment.
 //
 // Prepare is called once, and Restart sets s = x. Each round then calls Publish, and later Apply.
@@ -81,21 +84,23 @@ class GpuStreamer : public Streamer {
   StreamLedger ledger_;
   std::vector<gpu::Segment> host_rows_;
   PinnedArray<float> s_{gpu_};
-  CUdeviceptr s_for_gpu_ = 0;
+  CUdeviceptr s_for_gpu_ = 0;       // the kernels' address of s_, if that is page-locked
   GpuArray<float> staged_s_{gpu_};  // of one fragment, if s is not locked
   GpuArray<float> y_{gpu_};
-  // The plans of all fragments, one after another, and where each begins.
+  // The plans of all fragments, one after another, and where each begins. All fragments have the
+  // same number of blocks.
   GpuArray<Block> blocks_{gpu_};
   GpuArray<StreamRange> ranges_{gpu_};
   GpuArray<StreamPiece> pieces_{gpu_};
   std::vector<size_t> first_range_ = {0};
   std::vector<size_t> first_piece_ = {0};
   // The tables of one call.
-  GpuArray<float*> tensors_{gpu_};
-  GpuArray<OuterStep> outer_{gpu_};
+  GpuArray<float*> tensors_{gpu_};   // the addresses of x
+  GpuArray<OuterStep> outer_{gpu_};  // by tensor
   GpuArray<StreamPart> parts_{gpu_};
   GpuArray<float> samples_{gpu_};
   GpuArray<gpu::Segment> rows_{gpu_};
+  // These four mirror the ledger's tables of the same names.
   GpuArray<PieceMeasure> measures_{gpu_};
   GpuArray<OwnRange> own_ranges_{gpu_};
   GpuArray<RangeComparison> comparisons_{gpu_};
@@ -202,8 +207,8 @@ void GpuStreamer::StageOuter(bool to_gpu, QueuedWork* work) {
 
 const std::byte* GpuStreamer::DeliveryForKernels(size_t row, const std::byte* snapshot,
                                                  QueuedWork* work) {
-  // The staging buffer has room for one whole fragment of each peer.
   if (!mapper_->is_staged()) return mapper_->ForGpu(snapshot);
+  // The staging buffer has room for one whole fragment of each peer.
   std::byte* const copy = mapper_->staging() + row / segments() * model_->arena.snapshot_bytes;
   const SegmentPlace& place = model_->arena.segments[row % segments()];
   work->Copy(snapshot + place.offset, place.total_bytes, copy + place.offset);
@@ -212,7 +217,7 @@ const std::byte* GpuStreamer::DeliveryForKernels(size_t row, const std::byte* sn
 
 // Writes a fragment into `slot`, where the peers read it. It waits for the GPU twice: the first
 // kernel copies x to y and measures it, the host then chooses the quantization, and more kernels
-// encode.
+// encode. `key` names the replica and the round, and `move` gets the fragment's distance from s.
 Status GpuStreamer::Publish(uint32_t fragment, const SealKey& key, const Weights& weights,
                             std::byte* slot, Move* move) {
   ledger_.Begin(fragment);
@@ -233,6 +238,7 @@ Status GpuStreamer::Publish(uint32_t fragment, const SealKey& key, const Weights
   for (size_t k = 0; k < segments(); ++k) {
     const SealKey segment_key = {key.replica_high, key.replica_low, key.round, k};
     host_rows_[k] = MakeSegmentRow(model_->arena.segments[k], segment_key);
+    // A segment's *seal word* names its sender and round, and says whether its values are finite.
     host_rows_[k].seal_word = ledger_.SealWord(segment_key);
   }
   work.Copy(host_rows_.data(), segments(), rows_.get());
@@ -262,8 +268,9 @@ Status GpuStreamer::Sample(const Weights& weights, float* samples) {
 }
 
 // Ends the round: one kernel verifies the peers' blocks, and one averages them and takes the outer
-// step.
-// `alpha` is the weight of each peer in the average, and `outer` has each tensor's outer step.
+// step. `alpha` is the weight of each peer in the average, and `outer` has each tensor's outer
+// step. `results` gets the outcome of each delivery, and `reach` counts the values that were too
+// far from this replica's for mod4 or mod8 to decode.
 Status GpuStreamer::Apply(std::span<const Delivery> deliveries, float alpha,
                           std::span<const OuterStep> outer, const Weights& weights,
                           std::span<SegmentMix> results, ReachCount* reach) {
@@ -277,7 +284,8 @@ Status GpuStreamer::Apply(std::span<const Delivery> deliveries, float alpha,
                                      DeliveryForKernels(row, delivery.snapshot, &work));
   }
   for (size_t k = 0; k < segments(); ++k) {
-    // A *distant* peer is on a slow link and syncs rarely. Averaging with it gets no momentum.
+    // A *distant* peer is on a slow link and syncs rarely. Averaging with it gets no momentum. The
+    // flag holds for the whole segment, and the kernel reads it from the first peer's row.
     host_rows_[k].has_distant_partner = ledger_.HasDistantPartner(deliveries, k) ? 1 : 0;
   }
   const FragmentPlan& plan = ledger_.plan();
@@ -297,7 +305,7 @@ Status GpuStreamer::Apply(std::span<const Delivery> deliveries, float alpha,
 
   for (size_t row = 0; row < deliveries.size(); ++row) {
     if (deliveries[row].snapshot == nullptr) continue;
-    // A segment's *seal word* names its sender and round, and says whether its values are finite.
+    // The kernel has copied the peer's seal word into the row.
     results[row] = CheckSealWord(model_->arena.segments[row % segments()], deliveries[row].key,
                                  host_rows_[row].found_seal_word);
   }

@@ -29,10 +29,10 @@
 namespace weightmesh::client {
 namespace {
 
-// A *broad* jump takes a quarter of the samples this many times as far as usual. Training that
-// moves only a few rows, each by much, cannot look like that.
+// In a *broad* jump, at least a quarter of the samples move this many times as far as usual.
+// Training that moves only a few rows, each by much, cannot look like that.
 constexpr double kJumpFactor = 3;
-// A *single* jump takes one weight this many times as far as any has moved lately.
+// In a *single* jump, one weight moves this many times as far as any has moved lately.
 constexpr double kSingleJumpFactor = 6;
 // With fewer samples, moves vary too much by themselves to find a jump.
 constexpr size_t kJumpSamplesMin = 8;
@@ -202,6 +202,7 @@ ChangeFindings ChangeWatch::Observe(const TensorSight& sight, bool counts_small_
   ChangeFindings findings;
   const size_t samples = sight.left.size();
   const size_t moved = CountMoved(sight.left, sight.published, kRoundingShare * rms_move_.size());
+  // A sync without any move keeps the earlier verdict, against which it is then judged.
   if (moved > 0) is_dense_ = 4 * moved >= samples;
   const bool stands_still = is_dense_ && moved == 0;
   const bool has_new_clamp = FindClamps(sight, moved > 0, &findings);
@@ -215,7 +216,8 @@ ChangeFindings ChangeWatch::Observe(const TensorSight& sight, bool counts_small_
   // A move beyond these limits is an edit, which turns the momentum off.
   const JumpLimits& edit_limits = counts_small_jumps ? beyond_usual : large;
   findings.far = static_cast<float>(std::min<double>(edit_limits.single, kLargestFp32));
-  // The outer optimizer's state sees a jump in flight only at the next sync, so it counts twice.
+  // The outer optimizer's state sees a jump in flight only at the next sync, so such a jump is an
+  // edit in both syncs. Here `jumped_in_flight_` is still that of the previous one.
   const bool was_changed = edit_limits.ArePassedBefore(sight) || jumped_in_flight_;
   jumped_in_flight_ = edit_limits.ArePassedInFlight(sight);
   if (moved > 0) rms_move_.Learn(RootMeanSquare(sight.published, sight.left), decay, was_changed);

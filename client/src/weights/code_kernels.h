@@ -27,29 +27,39 @@ inline bool ContinuesBand(const update_code::Tile& left, const update_code::Tile
          left.columns % update_code::kBlock == 0 && left.columns < left.count;
 }
 
-// The arguments of add_summand, with which an owner adds one piece of an update u to its sums.
+// The arguments of add_summand, with which an owner adds one piece of one replica's update u to two
+// sums. `mean` becomes the replicas' average. `trained` has only what their optimizers have
+// learned, and the outer momentum is computed from it.
 struct Summand {
-  const uint8_t* code;  // of u
+  const uint8_t* code;  // u, quantized
   uint32_t count;       // of its values
   const float* global;  // g
-  uint8_t* pruned;      // by weight: is cleared unless u marks the weight as pruned
-  float* mean;          // += share·u, and -= zero_share·g for pruned weights
+  // By weight: whether all updates so far have pruned it. It is cleared where u has not.
+  uint8_t* pruned;
+  float* mean;  // += share·u
+  // The weight of u in the average: 1 / replicas, or less if u is clipped as an outlier.
   float share;
+  // For a pruned weight, u carries no difference. In an exact average that weight must count as 0,
+  // so mean -= zero_share·g there. `zero_share` is then the unclipped share, and otherwise 0.
   float zero_share;
-  // += factor·v, where v = u + decay·g is the update without its weight decay. It may be null.
+  // += factor·v, where v = u + decay·g is the update without its weight decay. It is null if no
+  // optimizer has made u, as after a load.
   float* trained;
-  float factor;
-  float decay;
+  float factor;  // for how many replicas u counts: `share` before the division by the replicas
+  float decay;   // the fraction of g that weight decay has removed, and that is kept out of v
 };
 
-// The arguments of encode_result, which quantizes one piece of an outer step with error feedback.
+// The arguments of encode_result, which quantizes one piece of an outer step with error feedback:
+// what one code fails to carry is kept in `residual`, and is added to the next step.
 struct Outgoing {
-  uint8_t* code;  // receives sent + residual
+  uint8_t* code;  // receives sent + residual, with the bits that its header gives
   uint32_t count;
-  const float* sent;      // the values to send now
+  const float* sent;      // the step to send now
   const uint8_t* pruned;  // by weight: 1 if it is sent as pruned instead
-  const float* full;      // the values that should arrive in the end; usually the same as `sent`
-  uint16_t* residual;     // the error, in bf16: += full - what the code carries; may be null
+  // The step that should arrive in the end. It differs from `sent` only in an exact average, which
+  // sends the plain mean, and so leaves the momentum's part in `residual`.
+  const float* full;
+  uint16_t* residual;  // in bf16: += full - what the code carries; null: no error feedback
 };
 
 // The arguments of filter_spectrum, which orthogonalization uses to amplify the small singular
@@ -73,7 +83,9 @@ struct Spectrum {
 // different CPUs keep equal models.
 struct CodeKernels {
   // The two passes over the trainer's weights, each for one band. The first quantizes their
-  // difference from g, and the second adds outer steps to them.
+  // difference from g. It also writes one element of `measures` for each tile, with the size of
+  // that difference and the extremes of the weights, by which the caller detects NaN, jumps and
+  // clamps. The second adds outer steps to the weights.
   void (*encode_updates)(std::span<const update_code::EncodePass> band,
                          update_code::Measure* measures);
   void (*apply_steps)(std::span<const update_code::ApplyPass> band);
@@ -86,8 +98,9 @@ struct CodeKernels {
 
   // The rest is the owner's arithmetic.
   double (*sum_of_squares)(const float* values, size_t count);
+  // The sum of the squares of a code's decoded values, by which an owner recognizes outliers.
   double (*squares_of_code)(const uint8_t* code, uint32_t count);
-  // Returns the sum of the squares of v if there is a decay, and otherwise 0.
+  // Returns the sum of the squares of v (see Summand). Without `decay` or `trained` it returns 0.
   double (*add_summand)(const Summand& summand);
   // Returns false if a value is not finite.
   bool (*encode_result)(const Outgoing& result);

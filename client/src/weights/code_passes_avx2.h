@@ -9,8 +9,9 @@
 // 4 bits per value. With n bytes, byte j holds the values j, j + n, j + 2n and so on. A *sparse*
 // block has whole levels around 0, and a dense one (2 bits only) has the levels ±0.5 and ±1.5.
 //
-// Only the *usual* block is written here: it is whole, has 2 or 4 bits, and its weights are finite
-// and not 0. Every other block goes to the reference.
+// This file handles only the *usual* block: it is whole, has 2 or 4 bits, and its weights are
+// finite and not 0. A weight of 0 counts as *pruned*, and has a special code. Every other block
+// goes to the reference.
 //
 // The entry points are EncodeUpdates and ApplySteps. Each takes a band of *passes*, one for each
 // tile. A pass has the `tile` (its first weight, its `columns`, the `stride` between its rows, and
@@ -169,6 +170,8 @@ static void Subtract(const float* x, const float* g, const Measure& so_far, Draf
     high = _mm256_max_ps(high, weights);
   }
   draft->sizes.largest = MaxOf(largest);
+  // `zeros` marks weights of 0, and `has_zeros` is about updates of 0. Only 2 bits need to know of
+  // those, because a dense block has no level for them.
   draft->sizes.has_zeros =
       kBits == 2 && _mm256_movemask_epi8(_mm256_cmpeq_epi32(least, _mm256_setzero_si256())) != 0;
   draft->size_factor = update_code::SizeFactor(draft->sizes.largest);
@@ -253,8 +256,9 @@ template <uint32_t kBits>
   Cursor cursor(first, band.size());
   Cursor ahead(first, band.size(), kBlocksAhead);
   for (size_t k = 0; k < band.size(); ++k) measures[k] = update_code::NoMeasure();
-  Draft drafts[4] = {};
+  Draft drafts[4] = {};  // a ring, of which three are in use at a time
   for (size_t k = 0; k < blocks + 2; ++k) {
+    // The block to prefetch. Near the end there is none, and the first one stands in.
     const Place later = k + kBlocksAhead < blocks ? ahead.NextAhead() : Place{0, 0, first.weights};
     const float* const later_g = band[later.tile].global + size_t{later.block} * kBlock;
     PrefetchLines(later.x, 0, 6);

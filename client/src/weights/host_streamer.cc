@@ -18,7 +18,8 @@
 // - The *wire* is the number format on the network. The *modulo* wires (mod8, mod4) send only the
 //   low bits of each quantized weight, and the receiver takes the high bits from its own. That
 //   works only if the two are within a distance called the *reach*.
-// - A *pull* is the sum over the peers of Q(y) - Q(y_peer), where Q is the wire's rounding.
+// - A *pull* is the sum over the peers of Q(y) - Q(y_peer), where Q is the wire's rounding. The
+//   replicas' average is y - alpha · pull. A modulo wire computes half of it, to avoid overflow.
 // - A Delivery points to one peer's data for one segment, and its `snapshot` is null if none came.
 //   A SegmentMix receives the outcome.
 //
@@ -120,11 +121,13 @@ class HostStreamer : public Streamer {
                const Weights& weights, std::span<SegmentMix> results, ReachCount* reach) override;
 
  private:
+  // int8 and the modulo wires have a quantization header for each range. fp32 and bf16 have none.
+  bool has_headers() const { return bits_ <= 8; }
   // y and s of the first parameter of a block.
   float* YOf(const Block& block) const { return y_.get() + block.first; }
   float* SOf(const Block& block) const { return s_.get() + ledger_.plan().begin + block.first; }
   // Describes one range of y for the modulo loops, with the quantization step from its header.
-  ModuloRun RunOf(const Block& block, const StreamRange& range, const OwnRange& own) const {
+  ModuloRun ModuloRunOf(const Block& block, const StreamRange& range, const OwnRange& own) const {
     return {YOf(block) + range.first,     bits_, range.first, range.parameters, block.parameters,
             GridOfScale(own.header.scale)};
   }
@@ -177,8 +180,9 @@ void HostStreamer::MeasureBlock(const Block& block, const float* const* weights)
       measure = kernels_->measure(weights[piece.tensor] + piece.offset, SOf(block) + piece.first,
                                   piece.parameters, y);
       // int8 needs the extremes of the finite values, so a piece with NaN or infinity is measured
-      // again.
-      if (model_->wire != WireFormat::kInt8 || measure.largest < kOrderedInfinity) continue;
+      // again. `largest` holds the bits of a float, which sort like its magnitude.
+      const bool is_finite = measure.largest < kOrderedInfinity;
+      if (model_->wire != WireFormat::kInt8 || is_finite) continue;
       measure.extent = Int8ExtentOfNone();
       kernels_->measure_int8(y, piece.parameters, &measure.extent);
     }
@@ -192,19 +196,21 @@ void HostStreamer::EncodeBlock(const Block& block, SealKey key, std::byte* slot)
   // Padding must be 0. A modulo wire ORs its bits into place, so there the whole block is cleared.
   const size_t written = IsModulo(model_->wire) ? 0 : size_t{block.parameters} * bits_ / 8;
   std::memset(data + written, 0, block.bytes - written);
-  if (bits_ > 8) kernels_->encode(model_->wire, YOf(block), block.parameters, data);
-  for (uint32_t k = 0; bits_ <= 8 && k < block.ranges; ++k) {
+  if (!has_headers()) kernels_->encode(model_->wire, YOf(block), block.parameters, data);
+  for (uint32_t k = 0; has_headers() && k < block.ranges; ++k) {
     const StreamRange& range = ledger_.plan().ranges[block.first_range + k];
     OwnRange& own = ledger_.own_ranges()[block.first_range + k];
     if (model_->wire == WireFormat::kInt8) {
       kernels_->encode_int8(Int8RangeOf(own.header), YOf(block) + range.first, range.parameters,
                             reinterpret_cast<int8_t*>(data) + range.first);
     } else if (own.is_finite != 0) {
-      own.header.check = kernels_->encode_modulo(RunOf(block, range, own), data);
+      // The *check* sums the high bits, by which a peer finds out whether it has guessed them.
+      own.header.check = kernels_->encode_modulo(ModuloRunOf(block, range, own), data);
     }
     std::memcpy(data + block.headers + k * sizeof own.header, &own.header, sizeof own.header);
   }
   key.segment = block.segment;
+  // The checksum's seed names the replica, the round and the segment.
   SealBlock(block, *kernels_, SegmentSeed(key), slot);
 }
 
@@ -247,7 +253,7 @@ const float* HostStreamer::PullModulo(uint32_t number, const float* x, std::span
                                       RangeScratch* scratch) {
   const StreamRange& range = ledger_.plan().ranges[number];
   const Block& block = ledger_.plan().blocks[range.block];
-  const ModuloRun run = RunOf(block, range, ledger_.own_ranges()[number]);
+  const ModuloRun run = ModuloRunOf(block, range, ledger_.own_ranges()[number]);
   // The outer step will need s and x next, so the comparison prefetches them.
   const FetchAhead ahead = {reinterpret_cast<uintptr_t>(SOf(block) + range.first),
                             reinterpret_cast<uintptr_t>(x)};
@@ -367,7 +373,7 @@ void HostStreamer::ApplyBlock(size_t number, const RoundEnd& end) {
     for (size_t nth = 0; nth < peers; ++nth) {
       ledger_.comparisons()[size_t{index} * model_->arena.peers + nth] = {};
       peer_ranges[nth].data = verified[nth];
-      if (verified[nth] == nullptr || bits_ > 8) continue;
+      if (verified[nth] == nullptr || !has_headers()) continue;
       peer_ranges[nth].header =
           ReadAt<RangeHeader>(verified[nth] + block.headers + k * sizeof(RangeHeader));
     }

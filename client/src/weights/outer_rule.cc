@@ -82,7 +82,7 @@ Status ReadOuterOptions(const weightmesh_streaming& settings, OuterOptions* opti
   options->has_begun = true;
   options->local_steps = settings.local_steps;
   if ((settings.chosen & WEIGHTMESH_CHOOSE_RATE) == 0) {
-    options->rate = settings.outer_rate == 0 ? 1 : settings.outer_rate;
+    options->rate = settings.outer_rate == 0 ? 1 : settings.outer_rate;  // 0 asks for the default
   }
   if ((settings.chosen & WEIGHTMESH_CHOOSE_MOMENTUM) == 0) {
     options->momentum = settings.outer_momentum;
@@ -113,7 +113,8 @@ OuterStep OuterStepFor(const OuterOptions& options, double strength) {
   const double ramp = std::min(std::log(steps) / std::log(double{kFewSteps}), 1.0);
   constexpr double kFullGain = kUsualRate / (1 - kUsualMomentum);
   const double gain = 1 + strength * ramp * (kFullGain - 1);
-  return MakeStep(rate, rate - rate / gain, /*replaces=*/gain >= kReplacingGainMin);
+  const double lead = rate - rate / gain;  // from gain = rate / (rate - lead)
+  return MakeStep(rate, lead, /*replaces=*/gain >= kReplacingGainMin);
 }
 
 // The least h at which a replica is distant, so that local_steps · 2^h exceeds kNearStepsMax.
@@ -139,7 +140,7 @@ OuterStep OuterRule::Choose(size_t number, const OuterOptions& options, const Te
   OuterStep step = OuterStepFor(options, watch.strength());
   // A jump deserves a warning only if there is an outer step that could have amplified it.
   if (findings.has_jumped && step.rate != 1) WarnOfJump(tensor);
-  if (!findings.is_training) step = {};
+  if (!findings.is_training) step = {};  // plain averaging
   // The strength is measured over a *window* of several syncs, and one has just ended.
   if (has_new_strength && IsGiven(options)) {
     CountOvershoot(step.lead > 0 && watch.strength() < kOvershootingStrength, &tensor);
@@ -148,7 +149,7 @@ OuterStep OuterRule::Choose(size_t number, const OuterOptions& options, const Te
   // replaced.
   step.far = findings.far;
   // If all values have one sign, the momentum must not change it, because they may be variances or
-  // scales.
+  // scales. So the step keeps every weight at least half as far from 0 as the smallest one is.
   if (!IsGiven(options) && step.lead > 0) {
     if (sight.measure.low >= 0) step.low = sight.measure.low / 2;
     if (sight.measure.high <= 0) step.high = sight.measure.high / 2;
@@ -158,6 +159,8 @@ OuterStep OuterRule::Choose(size_t number, const OuterOptions& options, const Te
 }
 
 // Tracks which tensors keep overshooting with the user's values, and warns once if they are many.
+// `parameters_overshooting_` sums the tensors that have done so in kOvershootingWindows windows in
+// a row. This tensor is taken out of that sum, and added again if it still belongs there.
 void OuterRule::CountOvershoot(bool overshoots, Tensor* tensor) {
   uint32_t& windows = tensor->windows_overshot;
   if (windows == kOvershootingWindows) parameters_overshooting_ -= tensor->parameters;

@@ -73,7 +73,7 @@ Move StreamLedger::SumMeasures() {
   std::fill(is_finite_.begin(), is_finite_.end(), true);
   std::fill(tensors_.begin(), tensors_.end(), TensorMeasure());
   Move move;
-  move.tensors = tensors_;
+  move.tensors = tensors_;  // a view, so it shows what the loop writes
   for (size_t k = 0; k < fragment.pieces.size(); ++k) {
     const StreamPiece& piece = fragment.pieces[k];
     const PieceMeasure& measure = measures_[k];
@@ -83,6 +83,7 @@ Move StreamLedger::SumMeasures() {
       continue;
     }
     stretches_[piece.stretch].AddMove(FiniteMagnitude(measure.move));
+    // A *statistic* is a buffer such as a running mean, which no optimizer moves.
     if (piece.is_statistic == 0) move.squared += measure.squared;
     TensorMeasure& tensor = tensors_[piece.tensor];
     tensor.low = std::min(tensor.low, FromOrderedBits(measure.extent.low));
@@ -97,7 +98,7 @@ Move StreamLedger::SumMeasures() {
 OwnRange StreamLedger::ChooseHeader(const StreamRange& range) const {
   int32_t largest = 0;
   float wanted_unit = 0;
-  // The slowest receiver syncs once in so many rounds.
+  // The slowest receiver syncs once in so many rounds. It drifts further, and needs a wider reach.
   const uint32_t period = 1U << reader_halvings_[plan().blocks[range.block].segment];
   Int8Extent extent = Int8ExtentOfNone();
   for (uint32_t k = range.first_piece; k < range.first_piece + range.pieces; ++k) {
@@ -131,7 +132,9 @@ uint64_t StreamLedger::SealWord(const SealKey& key) const {
   return MakeSealWord(key, is_finite_[key.segment] ? 0 : kSealNonFinite);
 }
 
-// A modulo wire computes half of each difference, to avoid overflow, so its factor is doubled.
+// The factors of the averaging. `alpha` is the weight of one peer, and `per_pull` multiplies the
+// differences from the peers. A modulo wire computes half of each difference, to avoid overflow, so
+// its factor is doubled.
 StepFactors StreamLedger::Factors(float alpha) const {
   return {.alpha = alpha,
           .per_pull = IsModulo(model_->wire) ? 2 * alpha : alpha,
@@ -166,7 +169,9 @@ void StreamLedger::CountBlock(const Block& block, size_t nth, const Delivery& de
   }
 }
 
-// Sums up the round. `deliveries` and `results` have a row for each peer and segment.
+// Sums up the round. `deliveries` has the peers' data, with a null `snapshot` where none has come,
+// and `results` gets the outcomes. Both have a row for each peer and segment. `reach` gets the
+// number of values that have arrived, and of those that were out of reach.
 void StreamLedger::End(std::span<const Delivery> deliveries, std::span<SegmentMix> results,
                        ReachCount* reach) {
   const FragmentPlan& fragment = plan();
@@ -188,6 +193,7 @@ void StreamLedger::End(std::span<const Delivery> deliveries, std::span<SegmentMi
   std::ranges::fill(reader_halvings_, 0);
   for (size_t row = 0; row < deliveries.size(); ++row) {
     uint8_t& halvings = reader_halvings_[row % segments];
+    // The maximum over the segment's rows, up to kHalvingsMax.
     halvings = std::clamp<uint8_t>(deliveries[row].halvings.next_reader, halvings, kHalvingsMax);
     if (deliveries[row].snapshot == nullptr || results[row].blocks_bad == 0) continue;
     results[row].outcome = Outcome::kCorrupt;

@@ -12,16 +12,21 @@
 //
 // Those formats (proto/modulo_wire.h) round each weight to an integer multiple of a *unit*, and
 // send only the integer's low 4 or 8 bits, its *code*. The receiver takes the nearest integer with
-// those bits to its own weight. A *check*, which is a keyed sum of the high bits, shows whether
-// that was right. A *whole* is that integer, as the bits of a float to which kWholeRounder has been
-// added. A *run* is up to 2,048 weights with one unit. Codes are stored in *rows* of 16 words,
-// where weight i of a row is in word i mod 16, in the bit *field* i / 16.
+// those bits to its own weight. For example, 1000 units are sent in 4 bits as 1000 mod 16 = 8. A
+// receiver at 1003 units decodes 1000, but one at 1020 is *out of reach*, and decodes 1016. A
+// *check*, which is a keyed sum of the high bits, shows the receiver such a mistake.
+//
+// More terms:
+// - A *whole* is that integer. Adding kWholeRounder (1.5 · 2^23) to a float rounds it, and leaves
+//   the integer in the low bits of the sum. So the loops keep a whole as the bits of that sum.
+// - A *grid* describes a unit by `per_unit` = 1 / unit and `half_unit` = unit / 2.
+// - A *run* is up to 2,048 weights with one unit. A ModuloRun has its weights `y`, their number
+//   (`parameters`), the `own` grid, and the index `first` in its *block*, the unit of transfer.
+// - Codes are stored in *rows* of 16 words. Weight i of a row is in word i mod 16, in the bit
+//   *field* i / 16. The 16 lanes take kParts vectors, each of which is a *part*.
 //
 // A round calls Measure and EncodeModulo when it sends, and Compare and Step when the peers' values
-// have arrived. A ModuloRun has its weights `y`, their number (`parameters`), the index of the
-// first in its *block* (the unit of transfer), and the `own` grid. A *grid* is 1 / unit and unit /
-// 2. Adding kWholeRounder, which is 1.5 · 2^23, rounds a float to an integer that lies in the sum's
-// low bits.
+// have arrived.
 #pragma once
 
 #if defined(__AVX2__)
@@ -95,7 +100,8 @@ WEIGHTMESH_LOOP float SumOf(const Floats (&parts)[kParts]) {
   return (lanes[0] + lanes[2]) + (lanes[1] + lanes[3]);
 }
 
-// The key of weight i in a check is groups[i / 16] · lanes[i mod 16].
+// A check is the sum of each weight's high bits times its *key*, so that errors rarely cancel. The
+// key of weight i is groups[i / 16] · lanes[i mod 16].
 struct CheckKeys {
   uint32_t groups[kKeyGroups];
   uint32_t lanes[kLanes];
@@ -251,7 +257,7 @@ WEIGHTMESH_LOOP void CompareSingly(const ModuloRun& run, const ModuloPeer& peer,
 // CompareSingly for the whole rows. All peers share the loop, so y is rounded only once. Each
 // vector of the 16 lanes has a pass of its own, because the sums of all would not fit into the
 // registers. The loop is limited by arithmetic, so it also prefetches what the next loops will
-// read.
+// read: the next run of y, and the two arrays in `ahead`, which are s and x.
 template <uint32_t kBits, size_t kPeers>
 static void CompareRows(const ModuloRun run, const WholeRows rows,
                         const ModuloPeer* __restrict peers, const FetchAhead ahead,
@@ -280,6 +286,7 @@ static void CompareRows(const ModuloRun run, const WholeRows rows,
         Fetch(next_y + fetched);
         const size_t at = i + field * kLanes + part * kWidth;
         const auto y = Load<Floats>(run.y + at);
+        // Half of the own value after rounding, as the peers see it.
         const Floats ours =
             ((y * run.own.per_unit + kWholeRounder) - kWholeRounder) * run.own.half_unit;
         Floats sum = {};
@@ -330,7 +337,8 @@ static void Compare(const ModuloRun& run, const ModuloPeer* peers, size_t count,
   CompareRun<8>(run, peers, count, ahead, pulls, found);
 }
 
-// Whether no lane of `y` or `old` is 0 or NaN, and all of `stepped` are finite.
+// Whether no lane of `y` or `old` is 0 or NaN, and all of `stepped` are finite. `old` and `stepped`
+// are x before and after the step. A weight of 0 may be pruned, and must then stay 0.
 WEIGHTMESH_LOOP bool AreOrdinary(Floats y, Floats old, Floats stepped) {
   const Floats zero = stepped * 0;  // NaN where `stepped` is not finite
 #if defined(__AVX512F__)
@@ -366,7 +374,7 @@ WEIGHTMESH_LOOP size_t StepOrdinary(const StepFactors factors, const OuterStep o
     // `per_pull` is the weight of one peer in the average, doubled where the pulls are halves.
     const Floats w = published - factors.per_pull * Load<Floats>(pull + i);
     const Floats trail = Load<Floats>(s + i);
-    const Floats behind = trail - w;
+    const Floats behind = trail - w;  // -e
     const Floats target = w - outer.lead * behind;
     const Floats added = old - (published - target);
     const Integers is_far = BitsAs<Floats>(Magnitudes(old - published)) > outer.far;
