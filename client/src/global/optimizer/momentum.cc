@@ -87,7 +87,7 @@ double Drift(const PieceState& piece, std::span<const float> update) {
 }
 
 // What tells whether the learning rate limits a piece's training.
-struct Progress {
+struct Movement {
   double rms_per_step;  // the size of a, for one local step
   double drift;         // the result of Drift
 };
@@ -95,21 +95,21 @@ struct Progress {
 // Returns g, and overwrites `plain`. The *full* gain advances as far along p as p does. A piece
 // gets it if it changes slowly for its norm, or if it drifts.
 double OrthogonalGain(const PieceState& piece, std::span<float> plain,
-                      std::span<const float> orthogonal, const Progress& progress) {
+                      std::span<const float> orthogonal, const Movement& movement) {
   // Both have the same norm, so their distance gives the cosine.
   AddScaled(-1, orthogonal, plain);
   const double cosine = 1 - std::pow(Rms(plain) / Rms(orthogonal), 2) / 2;
   if (!(cosine > 0)) return 1;
   double& advance_max = piece.signs.advance_max;
-  advance_max = std::max(advance_max, RelativeToWeights(piece, cosine * progress.rms_per_step));
+  advance_max = std::max(advance_max, RelativeToWeights(piece, cosine * movement.rms_per_step));
   const double full = std::min(1 / cosine, kGainMax);
   const double for_slowness = std::clamp(kSufficientAdvance / advance_max, 1.0, full);
-  return std::lerp(for_slowness, full, progress.drift);
+  return std::lerp(for_slowness, full, movement.drift);
 }
 
 // Applies g·O to `direction`. In an embedding table it changes only the rows at those offsets.
 void Precondition(const PieceState& piece, std::span<const size_t> table_rows,
-                  const Progress& progress, std::span<float> direction, Scratch* scratch) {
+                  const Movement& movement, std::span<float> direction, Scratch* scratch) {
   const Piece& shape = piece.shape;
   if (!IsPretraining(RegimeOf(piece.peak)))
     return Orthogonalize(direction, shape.rows, shape.columns, scratch);
@@ -120,7 +120,7 @@ void Precondition(const PieceState& piece, std::span<const size_t> table_rows,
   } else {
     PreconditionRows(direction, table_rows, shape.table_columns, scratch);
   }
-  const auto gain = static_cast<float>(OrthogonalGain(piece, plain, direction, progress));
+  const auto gain = static_cast<float>(OrthogonalGain(piece, plain, direction, movement));
   const CodeKernels& kernels = BestCodeKernels();
   if (shape.is_matrix) kernels.scale(gain, 0, direction.data(), direction.size());
   for (const size_t row : table_rows) kernels.scale(gain, 0, &direction[row], shape.table_columns);
@@ -145,7 +145,7 @@ void AddAdaptiveMomentum(const PieceState& piece, double memory_steps, ClippedMe
   const double rms_of_sum = Rms(sums.values);
   const double noise =
       rms_of_sum > 0 ? std::clamp(sums.rms / rms_of_sum, 1.0, std::sqrt(sums.replicas)) : 1;
-  const Progress progress = {.rms_per_step = rms_of_sum / sums.steps,
+  const Movement movement = {.rms_per_step = rms_of_sum / sums.steps,
                              .drift = Drift(piece, sums.values)};
 
   // `piece.momentum` is m per local step, hence the division by `sums.steps` here and the
@@ -174,7 +174,7 @@ void AddAdaptiveMomentum(const PieceState& piece, double memory_steps, ClippedMe
           MomentumWeight(piece.signs, memory_steps) * (noise - 1) * sums.steps, piece.momentum,
           direction);
   if (orthogonal_share < 1) AddScaled(share * (1 - orthogonal_share), direction, step);
-  if (preconditions) Precondition(piece, table_rows, progress, direction, scratch);
+  if (preconditions) Precondition(piece, table_rows, movement, direction, scratch);
   if (orthogonal_share > 0) AddScaled(share * orthogonal_share, direction, step);
 }
 
