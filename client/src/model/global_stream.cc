@@ -402,11 +402,12 @@ Status GlobalStream::Show(const Weights& weights, bool is_shown) {
   if (is_shown == this->is_shown()) return {};
   if (!is_shown) return passes.ReplaceAll(std::exchange(swapped_out_, std::vector<float>()));
   if (!IsWorthSaving()) return {};
-  swapped_out_.resize(layout_.parameters);
-  const Status status = passes.ReadAll(swapped_out_);
+  // An incomplete copy must not be kept, or hiding would write it into the weights.
+  std::vector<float> own(layout_.parameters);
+  if (Status status = passes.ReadAll(own); !status.ok()) return status;
+  swapped_out_ = std::move(own);
   auto lock = worker_->Lock();
-  return status.ok() ? updater_->PassesOn(weights, Unlocking(lock)).ReplaceAll(model_.values())
-                     : status;
+  return updater_->PassesOn(weights, Unlocking(lock)).ReplaceAll(model_.values());
 }
 
 // Fills in the statistics for the trainer.
