@@ -143,13 +143,15 @@ class ScriptFiles:
                 return
             self._open_save = self._open_save._replace(files=files)
             self._is_writing_record = True
-            # Read the file again, because machines with a shared disk all write it.
-            if self._keeps_record:
-                self._record = SaveRecord.read(self.info.record_path)
-            self._record.add(self.info.job, self._open_save)
-            if self._keeps_record:
-                self._record.write(self.info.record_path)
-            self._is_writing_record = False
+            try:
+                # Read the file again, because machines with a shared disk all write it.
+                if self._keeps_record:
+                    self._record = SaveRecord.read(self.info.record_path)
+                self._record.add(self.info.job, self._open_save)
+                if self._keeps_record:
+                    self._record.write(self.info.record_path)
+            finally:
+                self._is_writing_record = False
             # The last checkpoint is the newest save with an optimizer, or else the newest save.
             if self._record.last_checkpoint() == self._record.saves[-1]:
                 self.last = self._open_save
