@@ -55,7 +55,7 @@ struct JobRecord {
 // What a daemon tells its own launcher after each change. Only `record` goes to other daemons.
 struct JobState {
   JobRecord record = {};
-  // Another daemon of the job answers, so this one knows whether the job is over.
+  // This daemon knows whether the job is over, usually because another daemon of it answers.
   bool has_met = false;
   // This machine has already finished the job that it has found, and has met no other job.
   bool awaits_next_job = false;
@@ -66,7 +66,7 @@ struct JobState {
   bool awaits_lost = false;
   // For people: why a run for which trainers wait can never start. Empty: it may still start.
   std::string hopeless = {};
-  bool is_stopped = false;  // an operator has stopped a trainer on this machine
+  bool is_stopped = false;  // an operator has stopped the job, or a trainer on this machine
   bool is_evicted = false;  // an operator has evicted this machine, so the launch must end
 
   friend bool operator==(const JobState&, const JobState&) = default;
