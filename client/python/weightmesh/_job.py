@@ -1,7 +1,8 @@
 """Identifies a *job*: one training from its first step on, across all restarts and resumes.
 
-The name of a *run* may change with each launch. A job's random number does not, and each checkpoint
-stores it. That is how a checkpoint of an unrelated training is recognized.
+A *run* is a named group of replicas, or copies of the model, that train together. Each launch of a
+job starts a run, whose name may differ from the last one's. A job's random number stays the same,
+and each checkpoint stores it. That is how a checkpoint of an unrelated training is recognized.
 
 The user begins a new job in the same place by *starting over*. Each such request has a name, and
 takes effect only once, so that a restart with the same arguments resumes the new job.

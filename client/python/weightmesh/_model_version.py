@@ -90,6 +90,10 @@ class VersionTracker:
         is_agreed = self._agreed_step == self.step
         return ModelVersion(self.run_id, self._shared_step, self.step, is_agreed)
 
-    def replaces_until(self) -> float:
-        """A time.time(). The model may replace any file written before it, whatever its version."""
+    def protected_since_time(self) -> float:
+        """A time.time(). Only a file written after it is protected by having a better version.
+
+        An older file is outdated: it is from an earlier launch, or from before the global average
+        that this model is. The model may replace it, whatever its version.
+        """
         return self._agreed_at if self._agreed_step == self.step else self.began_at

@@ -60,7 +60,7 @@ class Training:
         self._symptoms = symptoms
         self._rates = LearningRateMonitor()
         self._agreement = None  # the transfer_id and the size of the last consensus that succeeded
-        self._united = None  # the result of `unite` since then
+        self._union = None  # the result of `union_over_replicas` since then
         self._counted_from = 0  # the step before the trainer's last one
         self._own_steps = 0  # of the trainer, since its shadows were those of all replicas
         self._shared_step = 0  # of the last call
@@ -236,14 +236,14 @@ class Training:
             yield results.append(result)
 
     def agree(self, epsilon, seconds, stop: int | None, saves: bool = False) -> bool:
-        end, was_untouched = monotonic() + (seconds or 0), self.is_untouched()
+        end, was_untouched = monotonic() + (seconds or 0), self.has_untouched_global_model()
         is_equal, is_early = self._agree_once(epsilon, seconds, stop, saves)
         while is_equal and is_early and (not seconds or (seconds := end - monotonic()) > 0.001):
             is_equal, is_early = self._agree_once(epsilon, seconds, stop, saves)
         self._sample = self._weights.sample(is_after_call=True) if was_untouched else None
         return is_equal
 
-    def is_untouched(self) -> bool:
+    def has_untouched_global_model(self) -> bool:
         """Whether there is a global model, and the script has changed no weights since its last step."""
         if self._sample is None or self.version_tracker.has_left:
             return False
@@ -296,7 +296,7 @@ class Training:
             return False, False
         if result.is_unchanged:
             return self.version_tracker.version().is_agreed, False
-        self._agreement = self._united = None
+        self._agreement = self._union = None
         if result.agreed:
             totals = self._replica.totals
             self._agreement = totals.lineage ^ totals.last_round << 20, result.agreed_replicas
@@ -326,17 +326,17 @@ class Training:
         self._is_replaced |= is_done
         return is_done
 
-    def unite(self, names: set[str]) -> set[str]:
+    def union_over_replicas(self, names: set[str]) -> set[str]:
         """These names, and those that the other replicas of the last consensus give."""
-        if self._united is not None:  # the others may not save twice
-            return names | self._united
+        if self._union is not None:  # the others may not save twice
+            return names | self._union
         common, known = set(), -1
         while self._agreement is not None and len(common) > known:
             known = len(common)
             if not self._among_all(self._handover.add_names, names, common):
                 break
-        self._united = names.union(*self._replica.on_all(lambda: common))
-        return self._united
+        self._union = names.union(*self._replica.on_all(lambda: common))
+        return self._union
 
     def report(self, name: str, value) -> None:
         self._replica.report(name, float(value.item() if hasattr(value, "item") else value))

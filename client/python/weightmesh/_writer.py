@@ -11,8 +11,8 @@ that model contains. The file serves two purposes:
 `own`, a VersionTracker, describes our model. A version's `shared_step` is the last step taken
 together with the run, and `is_agreed` says that the model is a global average. Versions compare by
 `shared_step` first. `own.is_apart` means that we are cut off from the run, and `has_left` that our
-Mesh has ended. own.replaces_until() is the time of our launch, or of the average that our model
-comes from. Anything written before then is outdated.
+Mesh has ended. own.protected_since_time() is the time of our launch, or of the average that our
+model comes from. Anything written before then is outdated.
 """
 
 from __future__ import annotations
@@ -169,8 +169,8 @@ class _Folder:
         """Whether the folder has a better model than ours, which we must not overwrite."""
         version = own.version()
         status = self._read_status(version)
-        if status is None or status.written_at <= own.replaces_until():  # none, or an outdated one
-            return False
+        if status is None or status.written_at <= own.protected_since_time():
+            return False  # there is no model, or an outdated one
         is_out_of_run = own.is_apart or own.has_left
         lacks_average = status.version.is_agreed and not version.is_agreed
         if is_out_of_run or lacks_average:

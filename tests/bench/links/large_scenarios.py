@@ -111,7 +111,7 @@ class Large:
 # These figures depend on the processor, so they have no bar. Compare them with another revision.
 _TIMES = dict.fromkeys(["threads", "daemon", "local-steps", "consensus"])
 _GPT2 = Workload(layers=12, width=768, words=50257, step_seconds=1, steps=80)
-_JOINED = Workload(layers=3, width=256, words=2000, step_seconds=0.25, steps=400, has_joiner=True)
+_JOINED = Workload(layers=3, width=256, words=2000, step_seconds=0.25, steps=400, joiner="early")
 LARGE = (
     Large("job-auto-gpt2", _GPT2, {**_TIMES, "slowdown": 1.05, "memory": 8.6}),
     Large("job-auto-join", _JOINED, {"time": 1.0}, founders=3, mbit=8),

@@ -4,7 +4,13 @@ Usage: large_trainer.py founder|joiner BEGUN_FILE WORKLOAD_JSON
 
 It pretends to train a transformer with local_steps="auto", and measures the time, memory and
 traffic that the sync costs. A *founder* starts the run. It creates BEGUN_FILE when it is time for
-the *joiner*, a late machine, to start.
+the *joiner*, a late machine, to start. Workload.joiner selects one of three scenarios:
+
+- "none": there is no joiner. The job ends with a global average.
+- "early": the joiner starts after a tenth of the steps. The job ends with a global average.
+- "last": the joiner starts after the measured steps, and the job ends as soon as it has joined.
+
+With a joiner, the model has an AdamW optimizer, whose state the founders can hand over.
 """
 
 from __future__ import annotations
@@ -16,7 +22,7 @@ import subprocess
 import sys
 import time
 from pathlib import Path
-from typing import TYPE_CHECKING, Iterator, NamedTuple
+from typing import TYPE_CHECKING, Iterator, Literal, NamedTuple
 
 import numpy
 from resident import daemon_of
@@ -29,6 +35,8 @@ if TYPE_CHECKING:
 _FIRST_SIZE, _STEP_SIZE = 0.02, 0.001  # typical sizes of a weight and of its change in one step
 _SLICE_WEIGHTS = 1 << 17  # noise is added in slices of this many weights
 _HEADER_BYTES = 66  # of Ethernet, IPv4 and TCP
+# The counters of `wire`, the network interface that links this machine's namespace to the others.
+_LINK_STATISTICS = Path("/sys/class/net/wire/statistics")
 _LONG_RUN = 10**6  # the run's stated length; only its first steps are taken
 
 
@@ -40,8 +48,11 @@ class Workload(NamedTuple):
     words: int  # the size of the vocabulary
     step_seconds: float
     steps: int
-    has_joiner: bool = False  # then AdamW is in the state
-    joins_last: bool = False  # the joiner comes after the steps, and its entry ends the job
+    joiner: Literal["none", "early", "last"] = "none"
+
+    @property
+    def has_joiner(self) -> bool:
+        return self.joiner != "none"
 
     def shapes(self) -> list[tuple[int, int]]:
         width = self.width
@@ -63,13 +74,18 @@ class Meter:
         return sum(1024 * int(text.partition("VmHWM:")[2].split()[0]) for text in texts)
 
     def totals(self) -> dict[str, float]:
+        """Returns counters that only grow, so the difference of two calls is the use in between.
+
+        "threads_cpu_seconds" is the CPU time of all threads but the calling one, which trains. It
+        stands for the cost of the library's background threads.
+        """
         # The fields utime and stime.
         ticks = (self._daemon / "stat").read_text().rpartition(")")[2].split()[11:13]
         return {
             "wall_seconds": time.monotonic(),
             "threads_cpu_seconds": time.process_time() - time.thread_time(),
             "daemon_cpu_seconds": sum(map(int, ticks)) / os.sysconf("SC_CLK_TCK"),
-            "sent_bytes": int(Path("/sys/class/net/wire/statistics/tx_bytes").read_text()),
+            "sent_bytes": int((_LINK_STATISTICS / "tx_bytes").read_text()),
         }
 
 
@@ -129,35 +145,38 @@ def _steps(mesh: weightmesh.Mesh, arrays: list[numpy.ndarray], load: Workload) -
 def _train(
     mesh: weightmesh.Mesh, arrays: list[numpy.ndarray], load: Workload, meter: Meter, begun: Path
 ) -> dict[str, float]:
-    """Trains, and returns the resource use per step in the second half of the steps."""
-    joiner_start_step = load.steps if load.joins_last else load.steps // 10
-    before = meter.totals()
-    steps = 0
-    connections = None
+    """Trains, and returns the resource use per step in the *window*, the second half of the steps.
+
+    The run's step can skip numbers, so the window begins anew at each step up to the middle one.
+    """
+    joiner_start_step = load.steps if load.joiner == "last" else load.steps // 10
+    middle_step = load.steps // 2
+    totals_before, window_steps = meter.totals(), 0
+    connections_before = None
     for step in _steps(mesh, arrays, load):
         if step >= joiner_start_step:
             begun.touch()
         if step >= load.steps:
             break
-        if step <= load.steps // 2:
-            before = meter.totals()
-            steps = 0
-        if step >= load.steps // 2 and connections is None:
-            connections = _connections()
-        steps += 1
-    used = {name: now - before[name] for name, now in meter.totals().items()}
-    used["control_bytes"] = _control_bytes(connections or {}, mesh.replicas() - 1)
-    return {name: each / max(steps, 1) for name, each in used.items()}
+        if step <= middle_step:
+            totals_before, window_steps = meter.totals(), 0
+        if step >= middle_step and connections_before is None:  # only once, as it starts a process
+            connections_before = _connections()
+        window_steps += 1
+    used = {name: now - totals_before[name] for name, now in meter.totals().items()}
+    used["control_bytes"] = _control_bytes(connections_before or {}, mesh.replicas() - 1)
+    return {name: each / max(window_steps, 1) for name, each in used.items()}
 
 
-def _train_until_joined(steps: Iterator[int], joins: bool, joined: Path) -> None:
-    if joins:
+def _train_until_joined(steps: Iterator[int], is_joiner: bool, joined: Path) -> None:
+    """Keeps a founder training until the joiner is in the run, and has created `joined`."""
+    if is_joiner:
         joined.touch()
     while not joined.exists():
         next(steps)
 
 
-def main(joins: bool, begun: Path, load: Workload) -> None:
+def main(is_joiner: bool, begun: Path, load: Workload) -> None:
     import weightmesh  # large_scenarios.py imports this file before it knows the checkout
 
     random = numpy.random.default_rng(0)
@@ -165,20 +184,24 @@ def main(joins: bool, begun: Path, load: Workload) -> None:
     for array in arrays:
         array *= _FIRST_SIZE
     named = {f"tensor{k}": array for k, array in enumerate(arrays)}
-    model, state = _with_adam(arrays, has_moments=not joins) if load.has_joiner else (named, None)
+    model, state = (
+        _with_adam(arrays, has_moments=not is_joiner) if load.has_joiner else (named, None)
+    )
     meter = Meter()
     own_bytes = meter.peak_bytes()
     began = time.monotonic()
-    # Without an explicit step, AdamW's moments would make the model look trained, and its first
-    # sync would use 32 bits.
-    step = 0 if load.joins_last else None
+    # Without `start_step`, a Mesh takes a model whose optimizer has stepped for a trained one. The
+    # founders then adopt the most trained weights, which can cost a sync in 32 bits. That would
+    # distort the traffic and memory that "last" reports. "early" reports only the time to join,
+    # and "none" has no optimizer.
+    step = 0 if load.joiner == "last" else None
     with weightmesh.Mesh(model, local_steps="auto", state=state, start_step=step) as mesh:
         figures = {"start_seconds": time.monotonic() - began}
         figures.update(_train(mesh, arrays, load, meter, begun))
         figures["local_steps"] = mesh.local_steps
         began = time.monotonic()
-        if load.joins_last:
-            _train_until_joined(_steps(mesh, arrays, load), joins, begun.with_name("joined"))
+        if load.joiner == "last":
+            _train_until_joined(_steps(mesh, arrays, load), is_joiner, begun.with_name("joined"))
         elif not mesh.consensus():
             raise RuntimeError("the replicas have not agreed")
         figures["consensus_seconds"] = time.monotonic() - began

@@ -47,7 +47,7 @@ class Sizing(Large):
 
 
 def _sizing(load: Workload, machines: int, mbit: int) -> Sizing:
-    joined = load._replace(has_joiner=True, joins_last=True)
+    joined = load._replace(joiner="last")
     return Sizing(f"job-sizing-{load.weights() / 1e6:.0f}m", joined, _ERRORS_MAX, machines, mbit)
 
 

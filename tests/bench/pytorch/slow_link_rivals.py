@@ -25,7 +25,7 @@ import torch
 import torch.distributed as dist
 from machines import address
 from slow_link_network import HUB_ADDRESS, Network
-from slow_link_task import RATE, Task, Workload, schedule, sleep_until
+from slow_link_task import LEARNING_RATE, Task, Workload, schedule, sleep_until
 from torch.distributed.algorithms.ddp_comm_hooks import (
     debugging_hooks,
     default_hooks,
@@ -39,7 +39,7 @@ _FORK = multiprocessing.get_context("fork")
 
 @dataclass(frozen=True)
 class Settings:
-    rate: float = RATE
+    rate: float = LEARNING_RATE
     batches: int = 1  # the batches whose gradients are accumulated in a step
     wire_bits: int = 32  # DDP and PowerSGD: 32 or 16
     link_clock: int = 0  # 1: time is computed from bytes sent, so busy cores cost nothing

@@ -1,8 +1,8 @@
 """The model and data that all methods of slow_link.py train: guess a letter from the last eight.
 
 slow_link.py is the benchmark that compares training methods on slow links. The text is the source
-of Python's standard library, and every tenth file is held out for the test. The link's rate is
-derived from the model's size, so that this small model can stand for a large one.
+of Python's standard library, and every tenth file is held out for the test. The link's bandwidth
+is derived from the model's size, so that this small model can stand for a large one.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from typing import List, Sequence, Tuple
 import torch
 from torch import nn
 
-RATE = 0.005
+LEARNING_RATE = 0.005
 _BATCH = 256  # the batch size of all machines together
 _CONTEXT = 8
 _WIDTH = 1024
@@ -33,7 +33,7 @@ class Workload:
     machines: int = 16
     steps: int = 800
     step_seconds: float = 0.25  # a sleep fills each step up to this, and stands for the GPU
-    bits: float = 0.32  # the link's rate in each direction, per weight and step
+    bits: float = 0.32  # the link's bandwidth in each direction, per weight and step
     seed: int = 1
 
     @property
@@ -53,7 +53,7 @@ def sleep_until(moment: float) -> None:
 class Task:
     """The model with its optimizer and its texts. Snapshots are judged after the run."""
 
-    def __init__(self, workload: Workload, rate: float = RATE) -> None:
+    def __init__(self, workload: Workload, learning_rate: float = LEARNING_RATE) -> None:
         torch.set_num_threads(1)
         torch.set_flush_denormal(True)
         torch.manual_seed(workload.seed)
@@ -68,7 +68,7 @@ class Task:
             nn.Linear(_WIDTH, 128),
         )
         self.optimizer = torch.optim.AdamW(
-            self.model.parameters(), rate, (0.9, 0.99), weight_decay=0.1, fused=True
+            self.model.parameters(), learning_rate, (0.9, 0.99), weight_decay=0.1, fused=True
         )
         self.mbit = workload.bits * len(self.weights()) / workload.step_seconds / 1e6
         self.snapshots: Snapshots = [(0, self.weights())]

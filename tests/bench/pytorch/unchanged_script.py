@@ -20,7 +20,7 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-from slow_link_task import RATE, Task, Workload, schedule, sleep_until
+from slow_link_task import LEARNING_RATE, Task, Workload, schedule, sleep_until
 
 _LOGGED_STEPS = 10
 # When the first layer began each pass. The sleep counts from there, so that it hides no sync.
@@ -83,7 +83,7 @@ def trainer(task: Task, folder: Path) -> dict[str, float]:
         str(folder / "out"),
         use_cpu=True,
         max_steps=task.workload.steps,
-        learning_rate=RATE,
+        learning_rate=LEARNING_RATE,
         logging_steps=_LOGGED_STEPS,
         ddp_find_unused_parameters=False,
         disable_tqdm=True,

@@ -72,18 +72,18 @@ class ReplacePolicy(NamedTuple):
     # A time.time(). A file of the same run is kept if it was written after this moment and has a
     # later version.
     since: float
-    make_room: Callable[[Location], None] = lambda _: None  # may move the old file aside
+    before_replace: Callable[[Location], None] = lambda _: None  # may move the old file aside
     cancellation: Cancellation = Cancellation()
 
     def is_allowed(self, path: Location, is_superseded: bool) -> bool:
-        """The last check before the file is replaced. Calls `make_room` if the answer is yes.
+        """The last check before the file is replaced. If it passes, calls `before_replace`.
 
         `is_superseded` says that the file must be kept by the rule of `since`. Raises Cancelled if
         the write was cancelled.
         """
         self.cancellation.commit()
         if not is_superseded:
-            self.make_room(path)
+            self.before_replace(path)
         return not is_superseded
 
 

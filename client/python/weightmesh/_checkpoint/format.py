@@ -83,7 +83,7 @@ def write_checkpoint(path: LocationLike, model: Model, rest: Checkpoint, since: 
     OSError if the disk refuses. The earlier checkpoint then stays.
     """
     location = locate(path)
-    with writing(location):
+    with explaining_write_errors(location):
         return prepare_checkpoint(location, model, rest, Capture())(location, ReplacePolicy(since))
 
 
@@ -98,7 +98,7 @@ def prepare_checkpoint(path: Location, model: Model, rest: Checkpoint, capture: 
 
 
 @contextlib.contextmanager
-def writing(path: Location) -> Iterator[None]:
+def explaining_write_errors(path: Location) -> Iterator[None]:
     """Adds the checkpoint's path and advice for the user to any OSError in the block."""
     try:
         yield

@@ -8,7 +8,7 @@ not hours later when it is needed.
 A *replica* is one copy of the model. It has one process, or several ranks under DDP or FSDP2.
 
 `note_resume` follows the load of a checkpoint. Before each write comes `without_base` or
-`warn_if_mostly_base`, as the user's `frozen` option says, and then `warn_of_losses`.
+`warn_if_mostly_base`, as the user's `frozen` option says, and then `log_unrestorable_entries`.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ class InitialModel:
     """The names and checksums of a module's initial state_dict.
 
     Create it before the Mesh changes the module. Under FSDP2 all ranks call each method. In a DDP
-    group rank 0 may call them alone, unless it passes `unite`.
+    group rank 0 may call them alone, unless it passes `union`.
     """
 
     def __init__(self, weights: ModelWeights) -> None:
@@ -85,16 +85,16 @@ class InitialModel:
         left_out = state.get(MODEL, {}).get("base", self._names)
         self._stored |= self._names - set(left_out)
 
-    def without_base(self, unite: Callable[[set[str]], set[str]] | None) -> dict[str, Any]:
+    def without_base(self, union: Callable[[set[str]], set[str]] | None) -> dict[str, Any]:
         """Returns the addition to a checkpoint's `state` that leaves the base out of the file.
 
-        unite(names) returns the union of these names over all replicas. With it, an entry is stored
+        union(names) returns the union of these names over all replicas. With it, an entry is stored
         if any replica needs it, because any of them may resume from this file.
         """
         own = self._entries()
         self._store_changed_base(own)
-        if unite is not None:
-            self._stored = unite(self._ranks.on_first(lambda: self._stored))
+        if union is not None:
+            self._stored = union(self._ranks.on_first(lambda: self._stored))
         base = {
             # A DTensor needs the checksum of the whole tensor, so that any sharding can resume.
             name: whole_checksum(own[name]) if hasattr(own[name], "placements") else known
@@ -122,7 +122,7 @@ class InitialModel:
                 "frozen" if is_explicit else "checkpoint_frozen",
             )
 
-    def warn_of_losses(self, state: Mapping[str, Any]) -> None:
+    def log_unrestorable_entries(self, state: Mapping[str, Any]) -> None:
         """Logs once for each entry that a resume would not restore. It changes nothing."""
         own = self._entries()
         left_out = state.get(MODEL, {}).get("base", ())

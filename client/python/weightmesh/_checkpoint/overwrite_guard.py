@@ -8,7 +8,7 @@ checkpoint at all. Such a file is renamed, for example to `model.pt.RUN_ID-step-
 write replaces it.
 
 At the start, the resume logic sets `rejected` and `loaded`, and calls `move_foreign_file`. After
-that each write calls `make_room`, just before it replaces the file.
+that each write calls `move_aside_if_foreign`, just before it replaces the file.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ class OverwriteGuard:
         # moved.
         self._latest: dict[Location, tuple[Header, Location]] = {}
 
-    def make_room(self, path: Location, is_explicit: bool = False) -> None:
+    def move_aside_if_foreign(self, path: Location, is_explicit: bool = False) -> None:
         """Moves the file at `path` aside, unless it is an earlier checkpoint of this job.
 
         The caller holds the writer lock of `path`. `is_explicit` says that the script has called

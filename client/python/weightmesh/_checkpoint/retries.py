@@ -20,7 +20,7 @@ from typing import Callable
 from .._ranks.ranks import Ranks
 from .cancellation import Cancellation, Cancelled
 from .entries import Saved
-from .format import writing
+from .format import explaining_write_errors
 from .locations import Location
 from .fallbacks import local_locations
 from .url import StoreError, Url
@@ -73,8 +73,7 @@ class Retries:
         paths = self._writers.on_first(lambda: local_locations(location))
         copy = _LocalCopy(paths, write_copy, is_early=may_be_killed and isinstance(location, Url))
         try:
-            # `writing` adds the path and advice for the user to an OSError.
-            with writing(location), contextlib.closing(copy):
+            with explaining_write_errors(location), contextlib.closing(copy):
                 try:
                     saved = try_twice(write)
                 except OSError as error:

@@ -1,21 +1,31 @@
 """Assembles a replica's checkpoint and writes it. The callers in `_lifecycle` decide when.
 
-A save has two phases. The first, on the training thread, takes a snapshot of the weights and of
-Mesh's `state`, such as the optimizer. The second writes it, possibly on a background thread. That
-phase takes the path's *lease*, a lock among the replicas that share the path. It never overwrites a
-better checkpoint (WritePolicy), and it retries failures.
+A *replica* is one of the copies of a model that train together in a *run*, usually one per machine.
+A *job* is one training across restarts, each of which may be a new run.
+
+A save has two phases. In the first, on the training thread, Saver takes a snapshot of the weights
+and of Mesh's `state`, such as the optimizer. In the second, possibly on a background thread,
+_PendingWrite writes it. That phase takes the path's *lease*, a lock among the replicas that share
+the path, and retries failures. It keeps a better checkpoint that another replica has written,
+unless that file is outdated: older than our launch, or than the global average that we save.
 
 The replicas of a run have different weights between syncs. A checkpoint holds one of three models:
 the result of a blocking *global average*, the *global model* that local_steps="auto" keeps in the
-background, or the replica's *own* weights.
+background, or the replica's *own* weights. A replica on a slow link may have received the global
+model as an 8-bit copy. The weights that it trains from that copy are *quantized*, and their
+checkpoint never replaces one with exact weights.
 
-A *replica* is one of the copies of a model that train together in a *run*, usually one per machine.
+Under DDP or FSDP2 a replica has several processes, which form three groups. A group's on_first(f)
+runs f on its first member, and gives the result to all members.
+
+  group      its members                          under DDP        under FSDP2
+  *ranks*    are the replica's processes          all ranks        all ranks
+  *holders*  have a copy of the same weights      all ranks        this rank alone
+  *writers*  write one checkpoint together        rank 0 alone     all ranks
 
 The collaborators:
 
-- `weights.holders` are the ranks with a copy of the same weights: all under DDP, and only this one
-  under FSDP2. on_first(f) runs f on the first of them, and gives its result to all. `weights.shard`
-  is None unless the model is sharded.
+- `weights.shard` is None unless the model is sharded.
 - `_tracker` knows the model's version. Its `shared_step` is the last step taken together with the
   run, and `is_agreed` says that the weights are a global average. The tracker's `is_apart` means
   that this replica is cut off from its run.
@@ -28,19 +38,27 @@ from __future__ import annotations
 import contextlib
 import enum
 import functools
-import logging
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Callable, NamedTuple
 
 from .._model.protocol import ModelWeights
+from .._model_version import ModelVersion
 from .._ranks.ranks import Ranks
 from .._state.parts import State
 from .cancellation import Cancellation
 from .capture import Capture
 from .election import Election
-from .entries import Checkpoint, Header, ReplacePolicy, Saved
-from .format import find_header, header_reader, prepare_checkpoint, stored_version, writing
+from .entries import Checkpoint, Header, ReplacePolicy, Saved, Write
+from .format import (
+    explaining_write_errors,
+    find_header,
+    header_reader,
+    prepare_checkpoint,
+    stored_version,
+)
 from .lease import Lease
 from .locations import Location, LocationLike, locate, resolved
+from .misnamed_files import MisnamedFileWarning
 from .overwrite_guard import OverwriteGuard
 from .retries import Retries, try_twice
 from .url import Url
@@ -50,8 +68,6 @@ if TYPE_CHECKING:
     from .._native.replica import Replica
     from .._training import Training
     from .initial_model import InitialModel
-
-_log = logging.getLogger("weightmesh")
 
 
 class Progress(NamedTuple):
@@ -70,14 +86,6 @@ class LoopEnd(NamedTuple):
     is_overrun: bool  # the loop's body has called Mesh.step beyond `stop`
 
 
-class _MisnamedFile(NamedTuple):
-    """A file that the script saves after a finished loop, and that gets a later model."""
-
-    stop: int  # of that loop
-    step: int  # of the model in the file
-    path: str
-
-
 class SaveReason(enum.Enum):
     """Why a checkpoint is written. It decides how hard a failed write is retried."""
 
@@ -87,7 +95,10 @@ class SaveReason(enum.Enum):
 
 
 class Saver:
-    """Saves the checkpoints of one Mesh. All ranks have one, and call its methods together.
+    """Saves the checkpoints of one Mesh. Each rank has its own Saver.
+
+    All ranks call `save` and `already_saved_at` together. Only the writers call `prepare_own`, and
+    only rank 0 calls `elect`.
 
     Two arguments recur. `frozen` says whether to store frozen parameters, and None means yes, with
     a warning if they are large. `in_step` says that the call comes from within Mesh.step, so the
@@ -109,11 +120,8 @@ class Saver:
         self.has_global_model = bool(replica.options.has_global_model)
         self._overwrite_guard = overwrite_guard
         self._find_header = functools.partial(find_header, header_reader(weights.model))
-        # The ranks that write one checkpoint together: all under FSDP2, else only this one.
         self.writers: Ranks = Ranks() if weights.shard is None else weights.ranks
-        self._misnamed: _MisnamedFile | None = None  # the first such file
-        self._paths_until_misnamed: set[str] = set()  # those saved up to that file's stop
-        self._has_warned_misnamed = False
+        self._misnamed_warning = MisnamedFileWarning()
         name = replica.options.replica_name.decode()
         self._write_policy = WritePolicy(self._tracker, name, self.writers, self._find_header)
         self._retries = Retries(self.writers)
@@ -125,25 +133,24 @@ class Saver:
     def has_epoch_schedule(self) -> bool:
         return self._state.epochs.has_schedule()
 
-    def already_saved_at(self, path: LocationLike, stop: LoopEnd | None) -> bool:
-        """Whether Mesh.save should leave `path` alone, because it holds the model of `stop`.
+    def already_saved_at(self, path: LocationLike, loop_end: LoopEnd | None) -> bool:
+        """Whether Mesh.save should leave `path` alone, because it holds the model of `loop_end`.
 
-        A *stop* is the step at which a loop over Mesh.until ends. `stop` describes the last one.
         After a resume or a join, a script may run again through loops that the run has finished,
-        and save after each. That must not overwrite the file of an early stop with a later model.
+        and save after each. That must not overwrite the file of an early loop with a later model.
+        Rank 0 also warns if such files are missing, so that they receive the later model.
         """
-        if stop is None:
+        if loop_end is None:
             return False
         own, location = self._tracker.version(), locate(path)
-        is_past = stop.step < own.step and not stop.is_overrun
+        is_past = loop_end.step < own.step and not loop_end.is_overrun
         find = functools.partial(stored_version, location, self._weights.model)
         found = self._weights.holders.on_first(find) if is_past else None
-        self._warn_if_misnamed(str(location), stop.step, is_new_and_late=is_past and found is None)
-        # Keep only a file from between the loop's stop and the present step.
-        if found is None or not stop.step <= found.step < own.step:
-            return False
-        # If the loop has trained nothing, we have resumed, and so the run's name may differ.
-        return not stop.iterations or bool(found.run_id == own.run_id)
+        if self._weights.ranks.rank == 0:
+            self._misnamed_warning.note_save(
+                str(location), loop_end.step, self._tracker.step, is_late=is_past and found is None
+            )
+        return found is not None and _is_file_of_loop(found, loop_end, own)
 
     def save(
         self,
@@ -160,17 +167,20 @@ class Saver:
         model, that model is written. The replica's own weights are written instead if the caller
         `wants_own`, or if the script has changed them since the last step.
         """
-        holders: Ranks = self._weights.holders  # the ranks with a copy of the same weights
-        state: dict[str, Any] = {}  # in a group only that of rank 0 is complete
+        holders: Ranks = self._weights.holders
+        state: dict[str, Any] = {}  # only the first holder fills it
         holders.on_first(
             lambda: state.update(self._state.for_checkpoint(self._weights.model, in_step))
         )
         self._add_frozen_base(state, frozen, agreed, reason == SaveReason.EXPLICIT)
-        # True if there is a global model, and the script has not changed the weights.
-        is_global = not (agreed or wants_own) and self._training.is_untouched()
-        return holders.on_first(
-            lambda: self._prepare(locate(path), state, reason, is_global)(Cancellation())
-        )
+        prefers_global_model = not agreed and not wants_own
+        use_global_model = prefers_global_model and self._training.has_untouched_global_model()
+
+        def snapshot_and_write() -> Saved:
+            pending = self._take_snapshot(locate(path), state, reason, use_global_model)
+            return pending.run(Cancellation())
+
+        return holders.on_first(snapshot_and_write)
 
     def prepare_own(
         self,
@@ -183,7 +193,7 @@ class Saver:
     ) -> Callable[[Cancellation], Saved]:
         """Takes a snapshot, and returns a function that writes it without any other replica.
 
-        In a DDP group only rank 0 calls this. `won_lease` is the lease from an election, if any.
+        `won_lease` is the lease from an election, if any.
 
         `goes_on` says that the training continues. The snapshot is then of the global model, if
         there is one. Except under FSDP2 it is also a copy, and this raises NoRoom if that does not
@@ -192,12 +202,13 @@ class Saver:
         state = self._state.for_checkpoint(self._weights.model, in_step)
         self._add_frozen_base(state, frozen, agreed=False, is_explicit=False)
         copies = goes_on and self._weights.shard is None
-        return self._prepare(
-            path, state, reason, is_global=goes_on, copies=copies, won_lease=won_lease
+        pending = self._take_snapshot(
+            path, state, reason, use_global_model=goes_on, copies=copies, won_lease=won_lease
         )
+        return pending.run
 
     def elect(self, path: Location, known_step: int, every_seconds: float) -> Election:
-        """Starts the election of the replica that does a periodic write. Only rank 0 calls this.
+        """Starts the election of the replica that does a periodic write.
 
         The election ends without a write if a peer has recently saved a step after `known_step`.
         """
@@ -209,7 +220,7 @@ class Saver:
                 return None
             version = found.version
             is_newer = known_step < version.shared_step == version.step  # no step was taken alone
-            # A file that descends from an 8-bit copy is no substitute for our exact weights.
+            # A quantized file is no substitute for our exact weights.
             is_as_exact = is_quantized or not version.is_quantized
             return found if is_newer and is_as_exact else None
 
@@ -223,83 +234,105 @@ class Saver:
             if frozen is None:
                 self._initial_model.warn_if_mostly_base(state, is_explicit)
             elif not frozen:
-                # After an average any replica may resume from this file. So `unite` collects the
-                # frozen weights that any of them has changed, and those are stored.
-                state.update(
-                    self._initial_model.without_base(self._training.unite if agreed else None)
-                )
-            # Logs the entries of the state_dict that a resume could not restore.
-            self._initial_model.warn_of_losses(state)
+                # After an average any replica may resume from this file. So it stores the frozen
+                # weights that any of them has changed.
+                union = self._training.union_over_replicas if agreed else None
+                state.update(self._initial_model.without_base(union))
+            self._initial_model.log_unrestorable_entries(state)
 
-    def _prepare(
+    def _take_snapshot(
         self,
         path: Location,
         state: dict[str, Any],
         reason: SaveReason,
-        is_global: bool,
+        use_global_model: bool,
         copies: bool = False,
         won_lease: Lease | None = None,
-    ) -> Callable[[Cancellation], Saved]:
-        """Takes the snapshot, of the global model if `is_global`, and returns the write."""
-        version, course = self._tracker.version(), self._training.course
-        # The file must say that its weights descend from an 8-bit copy, so that it never replaces
-        # an exact one.
+    ) -> _PendingWrite:
+        """The first phase of a save. `copies` says that the tensors are copied to host memory."""
+        version = self._version_to_store()
+        replace_policy = self._replace_policy(reason)
+        metadata = Checkpoint(version, state, self._sync_schedule_state(), self._tracker.job)
+        global_weights = self._training.global_copy() if use_global_model else None
+        write_snapshot = prepare_checkpoint(
+            path, self._weights.model, metadata, Capture(copies=copies, substitute=global_weights)
+        )
+        return _PendingWrite(
+            path=path,
+            reason=reason,
+            version=version,
+            write_snapshot=write_snapshot,
+            replace_policy=replace_policy,
+            write_policy=self._write_policy,
+            retries=self._retries,
+            won_lease=won_lease,
+        )
+
+    def _version_to_store(self) -> ModelVersion:
+        """The model's version, which is marked as quantized if any writer's weights are."""
+        version = self._tracker.version()
         if not version.is_agreed and self.writers.holds_on_any(self._replica.is_quantized()):
-            version = version._replace(is_quantized=True)
-        is_explicit = reason == SaveReason.EXPLICIT
-        # A file that was written before `since` may be replaced, whatever its version.
-        since = self._tracker.replaces_until()
-        make_room = functools.partial(self._overwrite_guard.make_room, is_explicit=is_explicit)
-        # The state of the sync schedule.
-        record = course.record() if course.has_local_steps else None
-        rest = Checkpoint(version, state, record, self._tracker.job)
-        capture = Capture(copies, self._training.global_copy() if is_global else None)
-        write_to = prepare_checkpoint(path, self._weights.model, rest, capture)
-        # Only the first attempt can use the election's lease.
-        leases = [won_lease] if won_lease else []
+            return version._replace(is_quantized=True)
+        return version
 
-        def write_at(location: Location, cancellation: Cancellation) -> bool:
-            return write_to(location, ReplacePolicy(since, make_room, cancellation))
+    def _replace_policy(self, reason: SaveReason) -> ReplacePolicy:
+        move_aside = functools.partial(
+            self._overwrite_guard.move_aside_if_foreign, is_explicit=reason == SaveReason.EXPLICIT
+        )
+        return ReplacePolicy(since=self._tracker.protected_since_time(), before_replace=move_aside)
 
-        def write(cancellation: Cancellation) -> Saved:
-            """The second phase: writes the snapshot under the lease, with retries."""
-            model = PreparedModel(
-                version, lambda location: write_at(location, cancellation), is_explicit
+    def _sync_schedule_state(self) -> dict[str, Any] | None:
+        schedule = self._training.course
+        return schedule.record() if schedule.has_local_steps else None
+
+
+@dataclass
+class _PendingWrite:
+    """The second phase of a save: a snapshot, and all that is needed to write it."""
+
+    path: Location
+    reason: SaveReason
+    version: ModelVersion
+    write_snapshot: Write
+    replace_policy: ReplacePolicy  # says whether the file that is already there may be replaced
+    write_policy: WritePolicy  # chooses between `path`, a file next to it, and no write
+    retries: Retries
+    won_lease: Lease | None  # from an election; the first attempt uses it up
+
+    def run(self, cancellation: Cancellation) -> Saved:
+        """Writes the snapshot under the lease, with retries."""
+        attempt = functools.partial(self._attempt, cancellation)
+        is_process_ending = self.reason == SaveReason.LAST
+        is_explicit_upload = self.reason == SaveReason.EXPLICIT and isinstance(self.path, Url)
+        if is_process_ending or is_explicit_upload:
+            # No later write makes up for a failure, so these are retried for longer, and fall back
+            # to a local disk. A process that is ending may get SIGKILL before a slow upload ends.
+            return self.retries.write(
+                self.path, attempt, write_copy=self._write_file, may_be_killed=is_process_ending
             )
+        with explaining_write_errors(self.path):
+            return try_twice(attempt)
 
-            def attempt() -> Saved:
-                lease = leases.pop() if leases else Lease(resolved(path))
-                with contextlib.closing(lease), cancellation.aborted_by(lease.close):
-                    return self._write_policy.write(model, path, lease)
+    def _attempt(self, cancellation: Cancellation) -> Saved:
+        write_file = functools.partial(self._write_file, cancellation=cancellation)
+        model = PreparedModel(self.version, write_file, self.reason == SaveReason.EXPLICIT)
+        lease = self.won_lease or Lease(resolved(self.path))
+        self.won_lease = None
+        with contextlib.closing(lease), cancellation.aborted_by(lease.close):
+            return self.write_policy.write(model, self.path, lease)
 
-            # No later write will make up for a failure of these, so they are retried for longer.
-            if reason == SaveReason.LAST or (is_explicit and isinstance(path, Url)):
-                # They also fall back to a local disk.
-                return self._retries.write(path, attempt, write_at, may_be_killed=not is_explicit)
-            with writing(path):
-                return try_twice(attempt)
+    def _write_file(self, location: Location, cancellation: Cancellation) -> bool:
+        """Returns False if a better checkpoint stays at `location`."""
+        policy = self.replace_policy._replace(cancellation=cancellation)
+        return self.write_snapshot(location, policy)
 
-        return write
 
-    def _warn_if_misnamed(self, path: str, stop: int, is_new_and_late: bool) -> None:
-        """Warns once if files that are named after past stops receive the present model.
-
-        For example, a script saves "epoch-1.pt" after its first loop, but has resumed in epoch 5.
-        A missing file is written even then, because the script may read it back. That misleads only
-        if each stop has its own file name. `is_new_and_late` says that this call is such a write.
-        """
-        if self._has_warned_misnamed or self._weights.ranks.rank > 0:
-            return
-        if self._misnamed is None and is_new_and_late:
-            self._misnamed = _MisnamedFile(stop, self._tracker.step, path)
-        # A new path at another stop shows that the script names its files after the stops.
-        if self._misnamed is None or stop == self._misnamed.stop:
-            self._paths_until_misnamed.add(path)
-        elif path not in self._paths_until_misnamed:
-            self._has_warned_misnamed = True
-            _log.warning(
-                "the loop up to step %d was over when this replica came, so the later model of "
-                "step %d was saved to its file %s, and to those of other finished loops. Loop over "
-                "mesh.epochs, which skips finished epochs",
-                *self._misnamed,
-            )
+def _is_file_of_loop(found: ModelVersion, loop_end: LoopEnd, own: ModelVersion) -> bool:
+    """Whether a file of version `found` was saved for that loop. `own` is the present version."""
+    if not loop_end.step <= found.step < own.step:
+        return False
+    if loop_end.iterations == 0:
+        # The loop may have run before a resume, in a run with another name.
+        return True
+    # The loop has trained in this run, so another run's file cannot hold its result.
+    return found.run_id == own.run_id

@@ -4,7 +4,8 @@ parse() checks each option by itself. request.py then checks how those of `run` 
 
 A *job* is one `weightmesh run` on each machine. The *first* machine opens it with --replicas, and
 the others give --join. A *replica* is one copy of the model in training. The *token* is the secret
-that all machines of a job share.
+that all machines of a job share. A machine is *drained* after `weightmeshctl drain`, as before a
+reboot: its replicas have left the training, and its daemon accepts no new ones.
 """
 
 from __future__ import annotations
