@@ -18,8 +18,10 @@ namespace {
 constexpr uint32_t kSide = 16;
 constexpr double kNoise = 1.21;       // enough disagreement that the whole step is orthogonalized
 constexpr double kMemorySteps = 1e9;  // keeps the momentum too small to add to the step
-// Values of the weights, beside which an update is a large change, or a tiny one.
+// Values of the weights. An update, whose root mean square is 0.4, changes them by 40 %, by 2 %,
+// and hardly at all.
 constexpr float kSmallWeight = 1;
+constexpr float kUsualWeight = 20;
 constexpr float kLargeWeight = 1e6;
 
 // The step, relative to the one that no orthogonalization would give.
@@ -78,15 +80,20 @@ void ExpectFullGain(const Ratios& step) {
 }
 
 TEST(OrthogonalGain, AMatrixThatKeepsItsDirectionAdvancesAsFarAsThePlainStep) {
-  Matrix matrix(Regime::kPretraining, kSmallWeight);
+  Matrix matrix(Regime::kPretraining, kUsualWeight);
   ExpectNoGain(matrix.Sync(/*shift=*/0));  // it has no earlier direction yet
   ExpectFullGain(matrix.Sync(/*shift=*/0));
 }
 
 TEST(OrthogonalGain, EndsWhenTheMatrixChangesItsDirection) {
-  Matrix matrix(Regime::kPretraining, kSmallWeight);
+  Matrix matrix(Regime::kPretraining, kUsualWeight);
   for (int sync = 0; sync < 3; ++sync) matrix.Sync(/*shift=*/0);
   for (uint32_t shift = 1; shift < 4; ++shift) ExpectNoGain(matrix.Sync(shift));
+}
+
+TEST(OrthogonalGain, AMatrixThatMovesFarInEachSyncGetsNone) {
+  Matrix matrix(Regime::kPretraining, kSmallWeight);
+  for (int sync = 0; sync < 3; ++sync) ExpectNoGain(matrix.Sync(/*shift=*/0));
 }
 
 TEST(OrthogonalGain, AMatrixThatChangesSlowlyGetsItInAnyDirection) {
@@ -95,12 +102,12 @@ TEST(OrthogonalGain, AMatrixThatChangesSlowlyGetsItInAnyDirection) {
 }
 
 TEST(OrthogonalGain, AnOutputLayerGetsNoneForKeepingItsDirection) {
-  Matrix table(Regime::kPretraining, kSmallWeight, /*is_table=*/true);
+  Matrix table(Regime::kPretraining, kUsualWeight, /*is_table=*/true);
   for (int sync = 0; sync < 3; ++sync) ExpectNoGain(table.Sync(/*shift=*/0));
 }
 
 TEST(OrthogonalGain, TheAdaptiveRegimeHasNone) {
-  for (const float weight : {kSmallWeight, kLargeWeight}) {
+  for (const float weight : {kUsualWeight, kLargeWeight}) {
     Matrix matrix(Regime::kAdaptive, weight);
     for (int sync = 0; sync < 3; ++sync) ExpectNoGain(matrix.Sync(/*shift=*/0));
   }

@@ -47,6 +47,9 @@ constexpr double kSufficientAdvance = 0.003;
 // between these two cosines.
 constexpr double kNoisyCosine = 0.6;
 constexpr double kDriftingCosine = 0.9;
+// Drift does not raise a matrix's advance in one sync beyond this share of its norm. A longer step
+// overshoots, as in the first syncs at a high learning rate on a slow link.
+constexpr double kDriftAdvanceMax = 0.1;
 constexpr double kGainMax = 3;  // the cosine is about 0.7 for a matrix, and 0.35 for a table
 
 // Tiny values become 0, because many processors are slow at subnormal numbers.
@@ -89,6 +92,7 @@ double Drift(const PieceState& piece, std::span<const float> update) {
 // What tells whether the learning rate limits a piece's training.
 struct Movement {
   double rms_per_step;  // the size of a, for one local step
+  double local_steps;   // those in this sync
   double drift;         // the result of Drift
 };
 
@@ -104,7 +108,9 @@ double OrthogonalGain(const PieceState& piece, std::span<float> plain,
   advance_max = std::max(advance_max, RelativeToWeights(piece, cosine * movement.rms_per_step));
   const double full = std::min(1 / cosine, kGainMax);
   const double for_slowness = std::clamp(kSufficientAdvance / advance_max, 1.0, full);
-  return std::lerp(for_slowness, full, movement.drift);
+  const double for_drift =
+      std::clamp(kDriftAdvanceMax / (advance_max * movement.local_steps), for_slowness, full);
+  return std::lerp(for_slowness, for_drift, movement.drift);
 }
 
 // Applies g·O to `direction`. In an embedding table it changes only the rows at those offsets.
@@ -146,6 +152,7 @@ void AddAdaptiveMomentum(const PieceState& piece, double memory_steps, ClippedMe
   const double noise =
       rms_of_sum > 0 ? std::clamp(sums.rms / rms_of_sum, 1.0, std::sqrt(sums.replicas)) : 1;
   const Movement movement = {.rms_per_step = rms_of_sum / sums.steps,
+                             .local_steps = local_steps,
                              .drift = Drift(piece, sums.values)};
 
   // `piece.momentum` is m per local step, hence the division by `sums.steps` here and the
