@@ -83,7 +83,7 @@ def _student() -> nn.Module:
 
 
 def _teacher() -> tuple[Tensor, Tensor]:
-    """A linear classifier that labels random points. Each batch is new, so the test can share it."""
+    """A linear classifier that labels random points. Each batch is new, so the test shares it."""
     weights = torch.randn(32, 10, generator=torch.Generator().manual_seed(0))
     return weights, weights
 
