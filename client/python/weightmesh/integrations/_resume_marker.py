@@ -207,8 +207,8 @@ class ResumeMarker:
             return
         if "://" not in path:  # another machine may have the folder elsewhere
             path = os.path.relpath(path, self._folder)
-        # Keep one older checkpoint as well, because the framework may delete a checkpoint before
-        # the next one is recorded here.
+        # The framework may delete a checkpoint before the next one is recorded here. So the older
+        # one that it has left alone for longest stays as a fallback.
         older = [each for each in entries if each[1] != path]
         entries = [[step, path, stamp], *older[-1:]]
         note = {"model": self._model_digest, "rates": self._rates, "checkpoints": entries}
