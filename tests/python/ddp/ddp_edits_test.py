@@ -48,6 +48,22 @@ class Trainer:
                 self.weights.clamp_(-0.15, 0.15)
             self.ema.lerp_(self.weights, 1 - decay)
 
+    def reset_within_a_step(self, syncs_after_backward=False):
+        """Makes one more step, whose update begins from new weights and is followed by a clamp."""
+        self.watch.on_sync_point(self.watch.sample())
+        self.watch.after_sync()
+        self.passes.step += 1
+        self.passes.awaits_update = True
+        if syncs_after_backward:
+            self.watch.after_sync()
+        self.weights.copy_(0.1 * torch.randn(8, 32))
+        self.watch.before_update()
+        self.weights += 1e-3 * torch.randn(8, 32)
+        self.watch.after_update()
+        self.passes.awaits_update = False
+        self.weights[0, 0] *= 0.99
+        self.watch.check_last_update()
+
     def vote(self, step):
         watch = self.watch
         return Vote(
@@ -106,6 +122,22 @@ class Edits(unittest.TestCase):
                 self.assertFalse(trainer.vote(step).may_be_swapped)
                 trainer.weights.copy_(trainer.ema)
                 self.assertTrue(trainer.vote(step).may_be_swapped)
+
+    def test_a_reset_before_the_update_is_a_jump_of_that_step(self):
+        for habit in "", "clamp", "Lookahead":
+            with self.subTest(habit):
+                trainer = Trainer(habit, 20)
+                trainer.reset_within_a_step()
+                watch = trainer.watch
+                self.assertEqual(watch.jump_step, 21)
+                self.assertTrue(watch.on_sync_point(watch.sample()))
+                self.assertFalse(watch.on_sync_point(watch.sample()))
+
+    def test_a_reset_that_all_ranks_have_made_is_no_obstacle(self):
+        trainers = Trainer("", 20), Trainer("", 20)
+        for trainer in trainers:
+            trainer.reset_within_a_step(syncs_after_backward=True)
+        self.assertEqual(obstacle(trainers, 21), "")
 
     def test_a_swap_in_the_last_digit_of_bfloat16_is_no_decay(self):
         weights = torch.randn(8, 32).bfloat16()

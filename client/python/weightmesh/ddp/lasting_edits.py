@@ -51,7 +51,6 @@ class LastingEdits:
         self._last_update: tuple[WeightSample, WeightSample] | None = None
         self.usual = Edit()  # the edit that is a regular part of the script's steps
         self._usual_kind = _Kind.CLAMP
-        self.jump_step = -1  # the step of the last jump
         # Tracks moving averages and Lookahead's slow weights, to which an edit may lead.
         self._history = WeightHistory(initial)
         self._has_rewritten = False  # some lasting edit has changed most elements
@@ -110,8 +109,6 @@ class LastingEdits:
         had_lookahead = self._history.has_lookahead
         kind = self.remember(step, edit, before, after)
         is_jump = self._is_jump(edit)
-        if is_jump:
-            self.jump_step = step
         # A rare, huge edit such as a reset must not become the usual one.
         distance_max = _REPLACEMENT_UPDATES_MIN * self.update_distance()
         is_moderate = not self._last_update or edit.distance <= distance_max

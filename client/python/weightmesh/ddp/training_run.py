@@ -160,8 +160,8 @@ class TrainingRun:
             # The broadcast is not an edit by the script.
             self.watch.after_sync()
         self._must_broadcast_repair = False
-        has_jumped = self.watch.check_last_update()
-        self.watch.on_sync_point(self.watch.sample())
+        self.watch.check_last_update()
+        has_jumped = self.watch.on_sync_point(self.watch.sample())
         if has_jumped:
             self.averager.on_jump()
             self.averager.voter.broadcast_buffers()

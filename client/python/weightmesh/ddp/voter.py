@@ -204,7 +204,7 @@ class Voter:
         elif watch.is_perturbed(now) and request is None:
             obstacle = "has perturbed its weights within an update"
         # This rank has since reset the weights that the requester wants to average.
-        elif watch.lasting.jump_step > key.step:
+        elif watch.jump_step > key.step:
             obstacle = HAS_JUMPED
         vote = Vote(
             self._passes.step,

@@ -166,6 +166,8 @@ def find_obstacle(votes: Mapping[int, Vote], step: int, attempt: int, local_worl
     is_one_line = _are_at_one_line(votes)
     common = _common_edit(votes, step)
     ratio = _DISTANCE_RATIO_AT_ONE_LINE_MAX if is_one_line else _DISTANCE_RATIO_MAX
+    # A jump that all ranks have kept is common too, even if a smaller edit has followed it.
+    common_distance = max(common.distance, min(x.edit_at_step.distance for x in votes.values()))
     for rank, vote in votes.items():
         edit = vote.edit
         # A rank at another step is compared with what it usually does.
@@ -178,7 +180,7 @@ def find_obstacle(votes: Mapping[int, Vote], step: int, attempt: int, local_worl
             return f"rank {rank} has swapped in weights that the other ranks do not have"
         # This rank has made a jump at `step` that another has yet to make. In a cross-validation,
         # rank 0 may still save its model while the others have reset theirs for the next fold.
-        beyond_common = Edit(distance=vote.edit_at_step.distance - ratio * common.distance)
+        beyond_common = Edit(distance=vote.edit_at_step.distance - ratio * common_distance)
         if beyond_common.is_jump(vote.last_move):
             return f"rank {rank} {HAS_JUMPED}"
         # Under DDP the ranks of one machine have equal weights, so their edits must match.

@@ -56,6 +56,7 @@ class _UpdateStart(NamedTuple):
     baseline: WeightSample
     weights: WeightSample
     baseline_step: int
+    step: int  # the step that this update completes
 
 
 class WeightWatch:
@@ -92,6 +93,8 @@ class WeightWatch:
         # `before_update` sets it, and `check_last_update` consumes it. A comparison in the former
         # would make the script wait for its GPU before it can launch the optimizer's kernels.
         self._unchecked_update: _UpdateStart | None = None
+        self._has_jumped = False  # since the last sync point; the next one reports it
+        self.jump_step = -1  # the step of the last jump; no average is possible for earlier steps
 
         self._deferred_steps = 0
         # Without an optimizer no update will come, so no sync waits for one.
@@ -157,10 +160,13 @@ class WeightWatch:
             self._at_deferred_forward = now
 
     def on_sync_point(self, now: WeightSample) -> bool:
-        """Takes the present edit as lasting. Returns whether it is a jump, such as a reset."""
-        has_jumped = False
+        """Takes the present edit as lasting.
+
+        Returns whether the script has made a jump, such as a reset, since the last sync point.
+        """
         if not now.equals(self._baseline):
-            has_jumped = self._accept_as_lasting(self._baseline, now, self._passes.step)
+            step = self._passes.step
+            self._accept_as_lasting(self._baseline, now, step, latest_step=step)
             if self._passes.awaits_update:  # the change is an update that no hook has seen
                 self.updates += 1
                 self.lasting.set_last_update(self._baseline, now)
@@ -168,6 +174,7 @@ class WeightWatch:
         self.lasting.add_to_moving_averages(now)
         self._baseline = self._update_origin = now
         self._at_deferred_forward = None
+        has_jumped, self._has_jumped = self._has_jumped, False
         return has_jumped
 
     def after_sync(self) -> None:
@@ -179,8 +186,9 @@ class WeightWatch:
     def before_update(self) -> None:
         """Samples the weights as the step's first optimizer finds them, for a later comparison."""
         if self._passes.awaits_update and self._unchecked_update is None:
-            weights = self.sample()
-            self._unchecked_update = _UpdateStart(self._baseline, weights, self._baseline_step)
+            self._unchecked_update = _UpdateStart(
+                self._baseline, self.sample(), self._baseline_step, self._passes.step
+            )
 
     def after_update(self) -> None:
         """Makes the updated weights the baseline. The hooks work, so syncs may now wait longer."""
@@ -195,23 +203,26 @@ class WeightWatch:
         """The update is being captured in a CUDA graph, so no sync may wait for its replays."""
         self._deferred_steps_max = 0
 
-    def check_last_update(self) -> bool:
+    def check_last_update(self) -> None:
         """Takes the edit that was present as the last update began as lasting.
 
-        Returns whether it is a jump. Call it before any sync or average.
+        Call it before any sync or average.
         """
         start, self._unchecked_update = self._unchecked_update, None
         if start is None or start.baseline.equals(start.weights):
-            return False
+            return
         # `after_update` has measured the edit and the update together. Measure the update alone.
         self.lasting.set_last_update(start.weights, self._baseline)
         # A forward pass that is a sync point makes its weights the baseline, so any edit came after
         # it. Only a deferred pass can have seen this edit already.
         deferred = self._at_deferred_forward
         was_there_at_forward = deferred is not None and deferred.equals(start.weights)
+        # While syncs come at forward passes, this edit came after one, and so after all evaluations
+        # and saves of the step before. Otherwise it may be as old as the baseline.
+        latest_step = start.baseline_step if self.restores_before_updates else start.step
         # A change between the forward pass and the update could undo a sync at that pass.
         self.restores_before_updates |= not was_there_at_forward
-        return self._accept_as_lasting(start.baseline, start.weights, start.baseline_step)
+        self._accept_as_lasting(start.baseline, start.weights, start.baseline_step, latest_step)
 
     # --- averages ---
 
@@ -232,12 +243,14 @@ class WeightWatch:
         self._update_origin = self._baseline
         self.is_averaged = True
 
-    def _accept_as_lasting(self, before: WeightSample, after: WeightSample, step: int) -> bool:
-        """Takes an edit as a part of the training. Returns whether it is a jump."""
+    def _accept_as_lasting(
+        self, before: WeightSample, after: WeightSample, step: int, latest_step: int
+    ) -> None:
+        """Takes an edit as a part of the training. It was made from `step` to `latest_step`."""
         edit = self.lasting.describe(before, after)
-        is_jump = self.lasting.remember_and_learn_usual(step, edit, before, after)
+        if self.lasting.remember_and_learn_usual(step, edit, before, after):
+            self._has_jumped, self.jump_step = True, latest_step
         self._report_if_large(edit, before, after)
-        return is_jump
 
     def _report_if_large(self, edit: Edit, before: WeightSample, after: WeightSample) -> None:
         """Calls on_large_edit() if the edit moves some parameter far, or changes most elements."""

@@ -246,4 +246,7 @@ def add_reset(script):
         "for optimizer in optimizers:\n    getattr(optimizer, 'optim', optimizer).state.clear()",
         script.has("Lookahead", "loop") and restart_lookahead,
     )
-    script.add("before_epoch", when(f"epoch == {epoch}", text))
+    if script.maybe("reset between the backward pass and the update", 0.3):
+        script.add("gradients", when(f"batch == {epoch * EPOCH_BATCHES}", text))
+    else:
+        script.add("before_epoch", when(f"epoch == {epoch}", text))
