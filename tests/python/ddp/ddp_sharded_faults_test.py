@@ -7,6 +7,7 @@ any of these events. The machines are real launchers on this host, which run sha
 
 import os
 import unittest
+from unittest import mock
 
 from ddp.ddp_jobs import RESCUED
 from ddp.sharded_jobs import SHARDED, ShardedTest
@@ -55,6 +56,8 @@ class Faults(ShardedTest):
             self.assert_ends(launch, 0)
         self.assertIn(*self.assert_equal_on(range(4), "resumed"), self.notes(0, "saved"))
 
+    # Eight ranks need over a minute of processor time, on cores that other tests share.
+    @mock.patch("launcher.launches.PATIENCE_SECONDS", 600)
     def test_the_layouts_on_machines_of_four_ranks(self):
         self.assert_healthy(self.ddp("--local=2", "--nproc-per-node=4", SHARDED, "layouts"))
         self.assert_layouts_are_right(range(8))
