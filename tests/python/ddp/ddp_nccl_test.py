@@ -27,7 +27,11 @@ TRAININGS = (
     *("fully_sharded", "hybrid_sharded", "half_precision", "interface"),
 )
 # A weight ends with an error of about 1 if the data of its rank were not learned.
+# The final average alone leaves 0.5, so this bound also needs background syncs.
 ERROR_MAX = 0.3
+# In a run of a short known length, a step waits for a late sync. Without that option, a busy
+# machine may finish a script's few steps with a single sync.
+SHORT_RUN = "--steps=64"
 
 
 def selected(*names):
@@ -50,7 +54,7 @@ class NcclTest(DdpTest):
         command = [sys.executable, SCRIPTS, *names]
         if len(GPUS) < 2 * local_size:
             command = ["env", f"CUDA_VISIBLE_DEVICES={','.join(GPUS)}", *command]
-        launch = self.ddp("--local=2", f"--nproc-per-node={local_size}", *command)
+        launch = self.ddp("--local=2", f"--nproc-per-node={local_size}", SHORT_RUN, *command)
         self.assert_results(launch, range(2 * local_size), names)
         self.assert_ends(launch, 0)
         lines = [x for x in launch.errors().splitlines() if not x.startswith("weightmesh: GPUs (")]
