@@ -1,8 +1,10 @@
 // Identities, certificates and their files: what is accepted, and what the errors say.
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
+#include <openssl/crypto.h>
 #include <openssl/pem.h>
 
+#include <cstdlib>
 #include <filesystem>
 #include <fstream>
 #include <string>
@@ -54,6 +56,16 @@ TEST(Identity, NothingElseGivesARole) {
   }
   EXPECT_THAT(MessageOf(ParseSpiffeId("spiffe://d/ns/x").status()),
               AllOf(HasSubstr("spiffe://d/ns/x"), HasSubstr("spiffe://DOMAIN/ROLE/NAME")));
+}
+
+// gRPC's threads outlive main, and crash if they end while OpenSSL frees its state.
+TEST(OpenSslDeathTest, IsNotCleanedUpAtExit) {
+  const auto exit_after_using_openssl = [] {
+    OPENSSL_init_crypto(OPENSSL_INIT_LOAD_CRYPTO_STRINGS, nullptr);
+    OPENSSL_atexit([] { std::_Exit(1); });  // only the cleanup calls this
+    std::exit(0);
+  };
+  EXPECT_EXIT(exit_after_using_openssl(), ::testing::ExitedWithCode(0), "");
 }
 
 class Files : public ::testing::Test {

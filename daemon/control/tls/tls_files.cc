@@ -2,6 +2,7 @@
 #include "daemon/control/tls/tls_files.h"
 
 #include <fcntl.h>
+#include <openssl/crypto.h>
 #include <openssl/err.h>
 #include <openssl/pem.h>
 #include <unistd.h>
@@ -19,6 +20,13 @@ namespace weightmesh {
 namespace {
 
 constexpr size_t kPemBytesMax = size_t{1} << 20;
+
+// By default OpenSSL frees its state at exit. Nobody can join gRPC's threads, and one that ends
+// during that cleanup can crash the process. Only OpenSSL's first call can turn the cleanup off,
+// so this runs before main. It stands here because every program with TLS links this file.
+[[gnu::constructor]] void KeepOpenSslAtExit() {
+  OPENSSL_init_crypto(OPENSSL_INIT_NO_ATEXIT, nullptr);
+}
 
 absl::Status AboutFile(absl::string_view what, const std::string& path, absl::string_view why) {
   return absl::InvalidArgumentError(absl::StrCat(what, " ", path, ": ", why));
