@@ -97,30 +97,30 @@ class Endings:
         self.assertGreater(min(found[2].steps), 98)
         self.assert_one_model([each.weights for each in found])
 
-    def test_a_quantized_checkpoint_wins_a_resume_only_with_most_of_the_training(self):
-        def resumed(k, path, run, replicas):
-            options = {"run_id": run, "replicas_min": replicas}
-            return self.fit({"max_steps": 14}, k, options, resume=path)
+    def assert_resumes(self, run, paths, step):
+        """Each replica of a new run brings one checkpoint, and all must go on after `step`."""
+        options = {"run_id": run, "replicas_min": len(paths)}
+        found = self.run_replicas(
+            lambda k: self.fit({"max_steps": 14}, k, options, resume=paths[k]), len(paths)
+        )
+        self.assertEqual(list(found[0].steps), list(range(step + 1, 15)))
+        self.assertEqual(found[0].steps, found[-1].steps)
+        self.assert_one_model([each.weights for each in found])
 
-        steps = 12, 9, 6, 2
-        quantized, *exact = self.run_replicas(lambda k: self.preempted(steps[k], f"{k}", k == 0), 4)
-        for number, (paths, step) in enumerate(
-            [
-                ((quantized, exact[0]), 9),
-                ((exact[1], quantized), 6),  # in a tie the first name wins
-                ((quantized, exact[1]), 12),
-                ((exact[2], quantized), 12),
-                ((quantized,), 12),
-            ]
-        ):
-            with self.subTest(number):
-                found = self.run_replicas(
-                    lambda k, x=paths, run=f"new {number}": resumed(k, x[k], run, len(x)),
-                    len(paths),
-                )
-                self.assertEqual(list(found[0].steps), list(range(step + 1, 15)))
-                self.assertEqual(found[0].steps, found[-1].steps)
-                self.assert_one_model([each.weights for each in found])
+    def checkpoints(self, *steps):
+        """Returns a checkpoint for each step. Only the first is quantized."""
+        return self.run_replicas(lambda k: self.preempted(steps[k], f"{k}", k == 0), len(steps))
+
+    def test_a_quantized_checkpoint_wins_a_resume_with_most_of_the_training(self):
+        quantized, half, early = self.checkpoints(12, 6, 2)
+        self.assert_resumes("tie", (quantized, half), 12)  # in a tie the first name wins
+        self.assert_resumes("ahead", (early, quantized), 12)
+        self.assert_resumes("alone", (quantized,), 12)
+
+    def test_a_quantized_checkpoint_otherwise_goes_back_to_an_exact_one(self):
+        quantized, late, half = self.checkpoints(12, 9, 6)
+        self.assert_resumes("close", (quantized, late), 9)
+        self.assert_resumes("tie", (half, quantized), 6)
 
     def test_ctrl_c_in_a_step_that_hangs_saves_the_steps_before(self):
         hang = self.before_step(5, lambda: signal.raise_signal(signal.SIGINT) or time.sleep(600))

@@ -72,6 +72,11 @@ class Watch(transformers.TrainerCallback):
 class Transformers(FrameworkTest, Endings):
     CTRL_C = KeyboardInterrupt
 
+    # Without the hooks, a replica that goes back ends early, as MeshCallback warns.
+    @needs_hooks
+    def test_a_quantized_checkpoint_otherwise_goes_back_to_an_exact_one(self):
+        super().test_a_quantized_checkpoint_otherwise_goes_back_to_an_exact_one()
+
     def before_step(self, step, act):
         class Hook(transformers.TrainerCallback):
             def on_step_begin(self, args, state, control, **unused):
