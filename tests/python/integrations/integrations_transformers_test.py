@@ -71,11 +71,7 @@ class Watch(transformers.TrainerCallback):
 
 class Transformers(FrameworkTest, Endings):
     CTRL_C = KeyboardInterrupt
-
-    # Without the hooks, a replica that goes back ends early, as MeshCallback warns.
-    @needs_hooks
-    def test_a_quantized_checkpoint_otherwise_goes_back_to_an_exact_one(self):
-        super().test_a_quantized_checkpoint_otherwise_goes_back_to_an_exact_one()
+    CAN_GO_BACK = HAS_HOOKS
 
     def before_step(self, step, act):
         class Hook(transformers.TrainerCallback):
