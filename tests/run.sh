@@ -332,12 +332,11 @@ test_rdma() {
 }
 
 # Each older release lies in a folder of its own, before the environment's packages.
-# The first with the callback's hooks would import the environment's package kernels, which is too new for it.
+# 5.3 is the first that lets a machine rejoin under --ddp. It would import the environment's package kernels, which is
+# too new for it.
 test_old_transformers() {
-  local version package folder
-  version=$(sed -n 's/^_HOOKS_SINCE = "\([0-9.]*\)".*/\1/p' client/python/weightmesh/integrations/transformers.py)
-  # The last release of 4 lacks the hooks, so the tests of those are skipped there.
-  for package in "transformers[kernels]==$version" transformers==4.57.6; do
+  local package folder
+  for package in "transformers[kernels]==5.3" transformers==4.57.6; do
     folder=$(dirname "$environment")/transformers-${package#*==}
     [ -d "$folder" ] || { "$environment/bin/python" -m pip install --quiet --no-cache-dir --upgrade \
                             --target "$folder.new" "$package" && mv "$folder.new" "$folder"; } || return 1

@@ -41,9 +41,6 @@ class Endings:
     That class supplies `scripted`, `fit`, `before_step`, `in_evaluation`, `rate_in` and CTRL_C.
     """
 
-    # Older transformers end a replica early if it goes back to an earlier step, with a warning.
-    CAN_GO_BACK = True
-
     def start_anew(self, settings=NINE, mesh=None, **more):
         """Trains as a new process would: with the default signal handlers, and no earlier state."""
         _resume_marker._finished.clear()
@@ -121,8 +118,6 @@ class Endings:
         self.assert_resumes("alone", (quantized,), 12)
 
     def test_a_quantized_checkpoint_otherwise_goes_back_to_an_exact_one(self):
-        if not self.CAN_GO_BACK:
-            self.skipTest("needs the hooks of transformers 5.3")
         quantized, late, half = self.checkpoints(12, 9, 6)
         self.assert_resumes("close", (quantized, late), 9)
         self.assert_resumes("tie", (half, quantized), 6)

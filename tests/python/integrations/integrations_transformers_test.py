@@ -21,16 +21,17 @@ from safetensors.torch import load_file
 
 from integrations.endings import Endings, ending_in
 from integrations.frameworks import FrameworkTest, Latecomer, ScriptedMesh, Stream, flat, signal_all
+from integrations.transformers_folders import SharedFolders
 from operators import Operator
 
 from weightmesh._native.replica import Replica, Request
+from weightmesh.integrations._transformers_epochs import EpochLoop
 from weightmesh.integrations.transformers import MeshCallback
 
 transformers.logging.set_verbosity_error()
 Trainer = transformers.Trainer  # imported here, and not in each fork
-# By the version, so that these tests fail if a later release drops the hooks.
-HAS_HOOKS = [int(part) for part in transformers.__version__.split(".")[:2]] >= [5, 3]
-needs_hooks = unittest.skipUnless(HAS_HOOKS, "needs the hooks of transformers 5.3")
+# By the version, so that a test fails if a later release hides the loss from callbacks again.
+SHOWS_LOSS = [int(part) for part in transformers.__version__.split(".")[:2]] >= [5, 3]
 # An epoch has 19 batches, which are 10 steps.
 X = torch.randn(38, 4, generator=torch.Generator().manual_seed(0))
 DATA = torch.utils.data.StackDataset(x=X, labels=X.sum(1, keepdim=True))
@@ -69,9 +70,8 @@ class Watch(transformers.TrainerCallback):
         self.evaluated.append(state.global_step)
 
 
-class Transformers(FrameworkTest, Endings):
+class Transformers(FrameworkTest, Endings, SharedFolders):
     CTRL_C = KeyboardInterrupt
-    CAN_GO_BACK = HAS_HOOKS
 
     def before_step(self, step, act):
         class Hook(transformers.TrainerCallback):
@@ -208,7 +208,7 @@ class Transformers(FrameworkTest, Endings):
                 {"joins": 20},
                 {"stride": 3},
                 {"rejoins": {12: 27}},
-                *([{"rejoins": {36: 13}}] if HAS_HOOKS else []),
+                {"rejoins": {36: 13}},
                 {"joins": 31, "rejoins": {33: 5}},
             ]:
                 with self.subTest(settings=settings, script=script):
@@ -236,12 +236,36 @@ class Transformers(FrameworkTest, Endings):
                 found = self.scripted(mesh, settings, options=options)
                 self.assertEqual((found.saved, mesh.agreed), (saved, agreed))
 
-    @needs_hooks
     def test_a_replica_that_comes_at_the_end_does_not_train(self):
         donor = ScriptedMesh()
         self.scripted(donor, BY_STEPS)
         found = self.scripted(ScriptedMesh(joins=38, donor=donor), BY_STEPS)
         self.assertEqual((found.state.global_step, found.seen), (38, []))
+
+    def test_a_final_checkpoint_goes_back_to_a_run_that_is_behind(self):
+        donor = ScriptedMesh()
+        plain = self.scripted(donor, BY_EPOCH)
+        mesh = ScriptedMesh(joins=13, donor=donor)
+        found = self.scripted(mesh, BY_EPOCH, resume=plain.folder / "checkpoint-40")
+        self.assertEqual(found.steps, {k: plain.steps[k] for k in range(14, 41)})
+        self.assertEqual(found.state.num_train_epochs, 4)
+
+    def test_epochs_that_a_callback_cuts_short_are_counted_and_end_with_an_average(self):
+        class Short(transformers.TrainerCallback):
+            def on_step_end(self, args, state, control, **unused):
+                control.should_epoch_stop = state.global_step % 3 == 0
+
+        mesh = ScriptedMesh()
+        found = self.scripted(mesh, {"num_train_epochs": 4}, callbacks=[Short()])
+        self.assertEqual((found.state.global_step, mesh.agreed), (12, [12]))
+
+    def test_a_loop_that_cannot_be_extended_warns_of_its_early_end(self):
+        donor = ScriptedMesh()
+        self.scripted(donor, BY_EPOCH)
+        foreign = mock.patch.object(EpochLoop, "lift_limit")
+        with foreign, self.assertLogs("weightmesh", "WARNING") as log:
+            self.scripted(ScriptedMesh(donor=donor, rejoins={36: 13}), BY_EPOCH)
+        self.assertIn("stopped at step 17 of 40", log.output[0])
 
     def test_it_agrees_for_later_callbacks_and_for_other_replicas(self):
         class Preempted(transformers.TrainerCallback):
@@ -251,9 +275,8 @@ class Transformers(FrameworkTest, Endings):
         mesh = ScriptedMesh(is_due=(3, 4))
         found = self.scripted(mesh, BY_EPOCH, callbacks=[Preempted()], options={"local_steps": 2})
         self.assertEqual((found.saved, mesh.agreed, mesh.should_stop), ([9], [4, 9], False))
-        self.assertEqual(mesh.losses, [1 if HAS_HOOKS else None] * 9)
+        self.assertEqual(mesh.losses, [1 if SHOWS_LOSS else None] * 9)
 
-    @needs_hooks
     def test_an_early_stop_is_told_and_heard(self):
         settings = {**BY_EPOCH, "metric_for_best_model": "score"}
         mesh = ScriptedMesh()
@@ -265,7 +288,6 @@ class Transformers(FrameworkTest, Endings):
             self.assertEqual((found.state.global_step, mesh.agreed[-1]), (last, heard))
             self.assertEqual([found.saved, found.evaluated], [sorted({10, 20, last})] * 2)
 
-    @needs_hooks
     def test_an_error_makes_the_replica_leave(self):
         class Broken(transformers.TrainerCallback):
             def on_step_end(self, *unused, **unused_too):
@@ -302,13 +324,6 @@ class Transformers(FrameworkTest, Endings):
         ):
             self.assertNotEqual(*(seen(k) for k in "ab"))
 
-    def test_an_older_trainer_gets_a_warning(self):
-        older = mock.patch.object(transformers, "Trainer", object)
-        with older, self.assertLogs("weightmesh") as log:
-            MeshCallback()
-        self.assertIn("install 5.3 or newer", log.output[0])
-
-    @needs_hooks
     def test_a_callback_that_keeps_weights_is_named_once(self):
         class Ema(transformers.TrainerCallback):
             def on_step_end(self, args, state, control, model, **unused):
@@ -323,7 +338,6 @@ class Transformers(FrameworkTest, Endings):
             self.scripted(ScriptedMesh(), BY_EPOCH, callbacks=[Reader(), Ema()], teacher=Model())
         self.assertEqual(["callback Ema keeps a copy" in line for line in logged.output], [True])
 
-    @needs_hooks
     def test_a_checkpoint_holds_the_record_of_the_course(self):
         options = {"local_steps": 2, "fragments": 2, "replicas_min": 1}
         settings = {"max_steps": 20, "save_steps": 10, "warmup_steps": 5}
@@ -335,72 +349,6 @@ class Transformers(FrameworkTest, Endings):
         ]
         self.assertGreater(warm_ups[0], 0)
         self.assertEqual(warm_ups[1], warm_ups[0])
-
-    @needs_hooks
-    def test_in_one_folder_each_checkpoint_is_written_once_and_all_get_the_best(self):
-        settings = {"eval_strategy": "steps", "eval_steps": 4, "save_steps": 4, "max_steps": 32}
-        settings.update(
-            load_best_model_at_end=True, metric_for_best_model="score", save_total_limit=1
-        )
-        folder, latecomer, save = self.new_folder(), Latecomer(after=5), Trainer._save_checkpoint
-
-        def work(k):
-            with mock.patch.object(
-                Trainer, "_save_checkpoint", autospec=True, side_effect=save
-            ) as saves:
-                return self.fit(settings, k, latecomer=latecomer, folder=folder), saves.call_count
-
-        found, saves = zip(*self.run_replicas(work, 3))
-        self.assertEqual(
-            (sum(saves), [path.name for path in folder.glob("[!.]*")]), (8, ["checkpoint-4"])
-        )
-        best = flat(load_file(folder / "checkpoint-4/model.safetensors"))
-        for each in found:
-            self.assertEqual(
-                (each.weights, each.state.best_model_checkpoint), (best, f"{folder}/checkpoint-4")
-            )
-
-    @needs_hooks
-    def test_a_joiner_that_saves_first_keeps_the_best_checkpoint_of_the_folder(self):
-        settings = {"eval_strategy": "steps", "eval_steps": 4, "save_steps": 4, "max_steps": 10}
-        settings.update(metric_for_best_model="score", save_total_limit=2)
-        folder, donor = self.new_folder(), ScriptedMesh()
-        self.scripted(donor, settings, folder=folder)
-        joiner = ScriptedMesh(joins=11, donor=donor, name="b")
-        found = self.scripted(joiner, {**settings, "max_steps": 16}, folder=folder)
-        self.assertEqual(found.saved, [4, 16])
-        self.assertEqual(found.state.best_model_checkpoint, f"{folder}/checkpoint-4")
-
-    @needs_hooks
-    def test_a_joiner_after_the_last_save_knows_the_best_checkpoint_of_the_folder(self):
-        settings = {"eval_strategy": "steps", "eval_steps": 2, "save_steps": 2, "max_steps": 8}
-        settings.update(metric_for_best_model="score", save_total_limit=1)
-        folder, donor = self.new_folder(), ScriptedMesh()
-        self.scripted(donor, settings, folder=folder)
-        found = self.scripted(ScriptedMesh(joins=8, donor=donor, name="b"), settings, folder=folder)
-        self.assertEqual(found.saved, [4])
-        self.assertEqual(found.state.best_model_checkpoint, f"{folder}/checkpoint-4")
-
-    @needs_hooks
-    def test_the_next_replica_writes_what_a_failed_one_has_begun(self):
-        folder, fit = self.new_folder(), self.scripted
-
-        class Other(transformers.TrainerCallback):
-            def on_train_begin(unused, *more, **unused_too):
-                with mock.patch.object(Trainer, "_save_rng_state", side_effect=[None, KeyError]):
-                    self.assertRaises(
-                        KeyError, fit, ScriptedMesh(name="b"), BY_STEPS, folder=folder
-                    )
-                (folder / "checkpoint-12/model.safetensors").write_text("of the other")
-
-        self.assertEqual(
-            fit(ScriptedMesh(), BY_STEPS, folder=folder, callbacks=[Other()]).saved,
-            [12, 24, 36, 38],
-        )
-        self.assertEqual((folder / "checkpoint-12/model.safetensors").read_text(), "of the other")
-        self.assertTrue((folder / "checkpoint-24/trainer_state.json").exists())
-        fit(ScriptedMesh(), BY_STEPS, folder=folder)  # a later job writes all again
-        load_file(folder / "checkpoint-12/model.safetensors")
 
     def test_the_package_imports_no_framework(self):
         script = "import meshes, sys, weightmesh.integrations; assert 'torch' not in sys.modules"
@@ -439,7 +387,6 @@ class Transformers(FrameworkTest, Endings):
             self.assertAlmostEqual(each.steps[35][1], 0.05 * 5 / 40)
         self.assert_one_model([each.weights for each in found])
 
-    @needs_hooks
     def test_a_joiner_with_another_runs_checkpoint_takes_the_runs_model(self):
         best = {"load_best_model_at_end": True, "metric_for_best_model": "score"}
         for step in 30, 40:  # after the last one the Trainer plans no epoch

@@ -46,11 +46,11 @@ class Saver:
         folder: SharedFolder,
         replica: FrameworkReplica,
         marker: ResumeMarker | None,
-        can_share_folder: bool,
     ) -> None:
-        self._marker, self._can_share_folder = marker, can_share_folder
+        self._marker = marker
         self._trainer, self._folder, self._replica = trainer, folder, replica
         self._args, self._state = trainer.args, trainer.state
+        vars(self._state).setdefault("best_global_step", None)  # older releases lack this field
         self.saved_step: int = self._state.global_step  # of the last checkpoint, or the loaded one
         self._sign = 1 if self._args.greater_is_better else -1  # makes a higher score better
         self._trainers_save = trainer._save_checkpoint  # the original, before it is replaced
@@ -64,8 +64,7 @@ class Saver:
         stop_handler, usual = self._replica.stop_handler, str(self._args.output_dir)
 
         def save(folder: str) -> Saved:
-            # Only the newer Trainer lets replicas share a folder. A fallback folder is ours alone.
-            if folder == usual and self._can_share_folder:
+            if folder == usual:  # a fallback folder is ours alone
                 write = functools.partial(self._write, *arguments, **named)
                 self._folder.save("checkpoint", self._replica.version, write, self._follow)
             else:
@@ -100,9 +99,11 @@ class Saver:
         best = self._state.best_model_checkpoint
         if self._args.save_total_limit != 1 or best is None or not self._args.should_save:
             return
+        # After a resume, the best checkpoint may be in another folder, which we must not clean up.
+        folder = Path(self._trainer._get_output_dir(getattr(self._trainer, "_trial", None)))
         with self._folder.held():
-            for path in Path(best).parent.glob("checkpoint-[0-9]*"):
-                if path != Path(best) and path.name.rpartition("-")[2].isdecimal():
+            for path in folder.glob("checkpoint-[0-9]*") if os.path.exists(best) else ():
+                if not path.samefile(best) and path.name.rpartition("-")[2].isdecimal():
                     shutil.rmtree(path, ignore_errors=True)
 
     def take_best(self) -> None:

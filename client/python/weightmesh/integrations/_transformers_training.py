@@ -15,8 +15,7 @@ the run of a loaded checkpoint whose weights our run has replaced.
 
 from __future__ import annotations
 
-import functools
-import inspect
+import logging
 from typing import Any, Sized
 
 import torch
@@ -27,25 +26,29 @@ from .._ranks.process_group import world_ranks
 from ._framework_replica import FrameworkReplica, Settings
 from ._resume_marker import ResumeMarker
 from ._shared_folder import SharedFolder
+from ._transformers_epochs import EpochLoop
 from ._transformers_progress import Progress
 from ._transformers_saver import RECORD, Saver
+
+_log = logging.getLogger("weightmesh")
 
 
 class Training(transformers.TrainerCallback):
     """One call of Trainer.train.
 
     It adds itself as the last callback, so that its hooks see what all other callbacks have
-    decided. `variables` are the local variables of the Trainer's loop over the epochs.
+    decided.
     """
 
     def __init__(
         self,
-        variables: dict[str, Any],
+        epochs: EpochLoop,
         settings: Settings,
         loader: Sized,
         marker: ResumeMarker | None,
     ) -> None:
-        self._trainer = trainer = variables["self"]
+        self._epochs = epochs
+        self._trainer = trainer = epochs.trainer
         self._marker = marker
         self._is_cut_short = False  # by SIGUSR1, or by a stop after which `train` returns
         self._averages_checkpoints = settings.averages_checkpoints
@@ -56,6 +59,7 @@ class Training(transformers.TrainerCallback):
         self._loss_sum: torch.Tensor | None = None  # the Trainer's sum of losses before the step
         # The Trainer was about to stop before the present evaluation, so that is no early stop.
         self._was_ending = False
+        self._is_between_epochs = False
         state = {"optimizer": trainer.optimizer, "scheduler": trainer.lr_scheduler}
         start = self._state.global_step, self._state.stateful_callbacks.get(RECORD)
         ranks, callbacks = world_ranks(self._args.world_size), trainer.callback_handler.callbacks
@@ -69,18 +73,17 @@ class Training(transformers.TrainerCallback):
         self._replica.give_own_data_order(loader)
         if self._args.max_steps <= 0:
             self._replica.explain_epochs(self._args.num_train_epochs)
-        self._original_run_epoch: Any = getattr(trainer, "_run_epoch", None)  # absent before 5.3
-        can_share_folder = self._original_run_epoch is not None
-        self._saver = Saver(trainer, folder, self._replica, marker, can_share_folder)
-        if self._original_run_epoch is not None:
-            trainer._run_epoch = self._run_epoch
+        self._saver = Saver(trainer, folder, self._replica, marker)
+        self._trainers_log_save_evaluate = trainer._maybe_log_save_evaluate
+        trainer._maybe_log_save_evaluate = self._log_save_evaluate
         trainer._save_checkpoint = self._saver.save_checkpoint
         callbacks.append(self)
         self._catch_up()
-        # After a final checkpoint the Trainer runs no epoch, although the run may be behind it.
-        has_no_epoch = variables.get("epochs_trained", -1) >= self._state.num_train_epochs
-        if has_no_epoch and self._progress.has_gone_back and self._original_run_epoch is not None:
-            trainer._finalize_training = functools.partial(self._train_and_finalize, variables)
+        if self._has_run_ended():
+            epochs.skip()
+            self._end_loop()
+        else:
+            epochs.lift_limit()  # on_epoch_end decides instead
 
     def step(self) -> None:
         """Syncs after an optimizer step, and moves the Trainer to the run's step."""
@@ -92,6 +95,8 @@ class Training(transformers.TrainerCallback):
         """Ends a training that has returned, with the best model of all replicas if wanted."""
         try:
             has_run_ended = self._has_run_ended()
+            if self._progress.has_gone_back and not self._trainer.control.should_training_stop:
+                self._warn_of_early_end()
             if self._args.load_best_model_at_end and has_run_ended and self._replica.has_averaged:
                 self._saver.take_best()
             if self._replica.stop_handler.is_signalled():
@@ -123,15 +128,15 @@ class Training(transformers.TrainerCallback):
         callbacks = self._trainer.callback_handler.callbacks
         if self in callbacks:
             callbacks.remove(self)
-            del self._trainer._save_checkpoint
-            if self._original_run_epoch is not None:
-                del self._trainer._run_epoch
-                vars(self._trainer).pop("_finalize_training", None)
+            del self._trainer._save_checkpoint, self._trainer._maybe_log_save_evaluate
             self._replica.leave()
 
     def on_log(self, *unused: object, **parts: Any) -> None:
         if "loss" in parts["logs"]:
             self.mesh.show_loss(float(parts["logs"]["loss"]))
+
+    def on_epoch_begin(self, *unused: object, **unused_too: object) -> None:
+        self._is_between_epochs = False
 
     def on_step_begin(self, *unused: object, **unused_too: object) -> None:
         if self._needs_loss and hasattr(self._trainer, "_tr_loss"):
@@ -171,7 +176,11 @@ class Training(transformers.TrainerCallback):
         if self._is_cut_short or has_data_run_out:
             # The run's epoch is not over, so the actions for the end of an epoch are not due.
             control.should_log = control.should_evaluate = control.should_save = False
+        # A replica whose step has gone back needs more epochs than the Trainer has planned.
+        if self._epochs.count_epoch() and not self._progress.has_gone_back:
+            control.should_training_stop = True
         self._average_if_needed()
+        self._is_between_epochs = True
 
     def on_prediction_step(self, *unused: object, **unused_too: object) -> None:
         if self._replica.stop_handler.is_signalled():
@@ -234,37 +243,27 @@ class Training(transformers.TrainerCallback):
         self._progress.move_to(self._replica.steps)
         self._trainer.control.should_training_stop |= self.mesh.should_stop
 
-    def _run_epoch(self, *, epoch: int, **arguments: Any) -> None:
-        """Replaces the Trainer's method, because that fixes its number of epochs at the start.
+    def _log_save_evaluate(self, *arguments: object, **named: object) -> None:
+        """Replaces the Trainer's method, which is the last that it calls in an epoch.
 
-        A replica's step goes back when it rejoins a run that is behind it. It then needs further
-        epochs, which this loop adds after the Trainer's last. If the run has ended it needs none.
+        No hook follows it until the Trainer has loaded its best checkpoint and deleted the others.
         """
-        trainer = self._trainer
-        try:
-            while not trainer.control.should_training_stop:
-                self._original_run_epoch(epoch=epoch, **arguments)
-                epoch += 1
-                has_planned_epoch_left = epoch < self._state.num_train_epochs
-                if has_planned_epoch_left or not self._progress.has_gone_back:
-                    break
-                if not trainer.control.should_training_stop:
-                    handler = trainer.callback_handler
-                    handler.on_epoch_begin(self._args, self._state, trainer.control)
-            if trainer.control.should_training_stop:  # perhaps by the evaluation after the epoch
-                self._replica.average()
-                if not self._is_cut_short:
-                    self._saver.remove_all_but_best()
-        except BaseException:
-            self.abort()
-            raise
+        self._trainers_log_save_evaluate(*arguments, **named)
+        if self._is_between_epochs and self._trainer.control.should_training_stop:
+            self._end_loop()
 
-    def _train_and_finalize(self, variables: dict[str, Any], *arguments: Any, **named: Any) -> Any:
-        """Trains before the Trainer finalizes, if its checkpoint is final but the run is behind."""
-        trainer = self._trainer
-        del trainer._finalize_training
-        names = inspect.signature(vars(transformers.Trainer)["_run_epoch"]).parameters
-        given = {name: variables[name] for name in names if name not in ("self", "epoch")}
-        trainer.callback_handler.on_epoch_begin(self._args, self._state, trainer.control)
-        self._run_epoch(epoch=given["epochs_trained"], **given)
-        return trainer._finalize_training(*arguments, **named)
+    def _end_loop(self) -> None:
+        self._replica.average()  # tells the others if the epoch's evaluation has stopped the run
+        if not self._is_cut_short:
+            self._saver.remove_all_but_best()
+
+    def _warn_of_early_end(self) -> None:
+        """Only a loop that EpochLoop cannot extend ends without `should_training_stop`."""
+        _log.warning(
+            "this replica has stopped at step %d of %d, so its model is not the final one. It had "
+            "gone back to the others' step, and the training loop of %s cannot be extended. To "
+            "finish, pass its last checkpoint as resume_from_checkpoint",
+            self._state.global_step,
+            self._state.max_steps,
+            type(self._trainer).__name__,
+        )

@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import functools
 import inspect
-import logging
 from typing import Any, Callable
 
 import transformers
@@ -25,13 +24,10 @@ from .._ranks.process_group import world_ranks
 from . import _time_limit
 from ._framework_replica import Settings, check_options
 from ._resume_marker import ResumeMarker, first_rates, scale_rates
+from ._transformers_epochs import EpochLoop
 from ._transformers_training import Training
 
 __all__ = ["MeshCallback"]
-
-_log = logging.getLogger("weightmesh")
-
-_HOOKS_SINCE = "5.3"  # an older Trainer lacks the hooks that let replicas end together
 
 
 class MeshCallback(transformers.TrainerCallback):
@@ -64,15 +60,6 @@ class MeshCallback(transformers.TrainerCallback):
     ) -> None:
         check_options(options)
         self._settings = Settings({"run_id": run_id, **options}, average_checkpoints, own_order)
-        if not hasattr(transformers.Trainer, "_run_epoch"):
-            _log.warning(
-                "transformers %s lacks hooks that MeshCallback uses. Give each replica its own "
-                "output_dir. One that goes back to an earlier step may end before the others, and "
-                "one that joins at the end takes a step too many. To avoid this, "
-                "install %s or newer",
-                transformers.__version__,
-                _HOOKS_SINCE,
-            )
         self._training: Training | None = None
         self._marker: ResumeMarker | None = None  # of the present call of Trainer.train
         self._rate_factors: list[float] = []  # by which the user has edited the learning rates
@@ -94,13 +81,17 @@ class MeshCallback(transformers.TrainerCallback):
         rates = vars(trainer).setdefault("_weightmesh_rates", rates) or [args.learning_rate]
         self._marker, self._rate_factors = marker, marker.rate_factors(rates)
         try:
+            return self._train_or_abort(train, given)
+        finally:
+            self._marker, self._rate_factors = None, []
+
+    def _train_or_abort(self, train: Callable[..., Any], given: dict[str, Any]) -> Any:
+        try:
             return train(**given)
         except BaseException:
             if self._training is not None:
                 self._training.abort()
             raise
-        finally:
-            self._marker, self._rate_factors = None, []
 
     def on_train_begin(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **parts: Any
@@ -109,10 +100,10 @@ class MeshCallback(transformers.TrainerCallback):
             self._training.leave()
         # From now on SIGUSR1, with which Slurm announces its time limit, makes the Trainer save.
         _time_limit.watch()
-        variables, loader = _trainers_variables(), parts["train_dataloader"]
-        trainer = variables["self"]
+        epochs, loader = EpochLoop(), parts["train_dataloader"]
+        trainer = epochs.trainer
         scale_rates(self._rate_factors, [trainer.optimizer], [trainer.lr_scheduler])
-        self._training = Training(variables, self._settings, loader, self._marker)
+        self._training = Training(epochs, self._settings, loader, self._marker)
         self.mesh = self._training.mesh
 
     def on_step_end(self, *unused: object, **unused_too: object) -> None:
@@ -139,21 +130,13 @@ def _wrap_train() -> None:
         ]
         names = list(inspect.signature(train).parameters)[1:]  # without `self`
         given = dict(zip(names, arguments), **named)
-        if not own or given.get("trial") is not None:  # a trial is part of a hyperparameter search
+        if not own:
             return train(trainer, *arguments, **named)
+        if given.get("trial") is not None:  # a trial of a hyperparameter search does not resume
+            return own[0]._train_or_abort(functools.partial(train, trainer), given)
         return own[0]._train(trainer, functools.partial(train, trainer), given)
 
     transformers.Trainer.train = wrapper  # type: ignore[method-assign,assignment,unused-ignore]
-
-
-def _trainers_variables() -> dict[str, Any]:
-    """The local variables of the calling Trainer method. A callback is not given its Trainer."""
-    frame = inspect.currentframe()
-    while frame is not None:
-        if isinstance(frame.f_locals.get("self"), transformers.Trainer):
-            return dict(frame.f_locals)
-        frame = frame.f_back
-    raise RuntimeError("MeshCallback works only in a transformers.Trainer, or a subclass of it")
 
 
 _wrap_train()
