@@ -8,8 +8,11 @@
 // with momentum, that is applied to the averaged change of the weights, as in DiLoCo.
 #include <gtest/gtest.h>
 
+#include <algorithm>
 #include <atomic>
+#include <chrono>
 #include <functional>
+#include <latch>
 #include <map>
 #include <string>
 #include <thread>
@@ -55,7 +58,7 @@ class CourseCallsTest : public ::testing::Test {
     own.run_id = "course";
     own.replica_name = name;
     own.replicas_min = founders;
-    own.round_deadline_ms = 60'000;
+    if (own.round_deadline_ms == 0) own.round_deadline_ms = 60'000;
     return own;
   }
 
@@ -131,6 +134,45 @@ TEST_F(CourseCallsTest, WithAutoAReplicaThatJoinsEndsWithTheOther) {
   EXPECT_EQ(first.step(), stop);
   EXPECT_EQ(late.values, first.values);
   EXPECT_EQ(*late.step_of_round.rbegin(), *first.step_of_round.rbegin());
+}
+
+// The joiner owns a part of the model, and takes no step. The given momentum doubles the training.
+// The default would add nothing, because the two founders' updates agree.
+TEST_F(CourseCallsTest, WithAutoAJoinerUsesTheGivenOuterStepBeforeItsOwnFirstStep) {
+  course.local_steps = WEIGHTMESH_LOCAL_STEPS_AUTO;
+  course.outer_rate = 1;
+  course.outer_momentum = 0.5;
+  options.round_deadline_ms = 20;  // the founders go on without the joiner
+  std::latch begun(2);
+  std::atomic<bool> has_joined = false;
+  std::atomic<bool> has_gained = false;
+  const auto end = std::chrono::steady_clock::now() + std::chrono::seconds(60);
+  const auto train = [&](const char* name) {
+    Trainer trainer(*this, name, 2);
+    std::ranges::fill(trainer.drift, 0);
+    begun.count_down();
+    while (!has_joined) trainer.TakeStep(/*stop=*/0);
+    std::ranges::fill(trainer.drift, 1);
+    const std::vector<float> before = client::SeededValues(5000, 1);
+    const uint64_t first_step = trainer.step();
+    while (!has_gained && std::chrono::steady_clock::now() < end) {
+      trainer.TakeStep(/*stop=*/0);
+      // The other founder may be up to two rounds of 100 steps ahead.
+      const double without_momentum = 1e-4 * static_cast<double>(trainer.step() - first_step + 200);
+      const auto is_further = [&](float now, float then) {
+        return now - then > 1.25 * without_momentum;
+      };
+      if (std::ranges::equal(trainer.values, before, is_further)) has_gained = true;
+    }
+  };
+  std::jthread one(train, "a");
+  std::jthread other(train, "b");
+  begun.wait();
+  const Trainer late(*this, "late", 2);
+  has_joined = true;
+  one.join();
+  other.join();
+  EXPECT_TRUE(has_gained);
 }
 
 // The outer step begins after four times the learning rate's warm-up, so at step 400.

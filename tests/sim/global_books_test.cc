@@ -327,6 +327,19 @@ TEST(SimGlobalBooks, LostDatagramsAndJoinsCostNoUpdate) {
   }
 }
 
+// The adaptive outer optimizer would amplify these updates, because they do not agree.
+TEST(SimGlobalBooks, AnOwnerThatHasTakenNoStepYetAddsNoMomentum) {
+  GlobalWorld world(3, TestSeed(), 1 << 14);
+  Audit audit(&world);
+  world.RunFor(5);
+  world.Add(/*joins=*/true);
+  GlobalWorld::Replica& joiner = world.replicas.at(4);
+  joiner.trains = false;
+  world.RunFor(20);
+  EXPECT_GT(std::ranges::count(joiner.protocol.context().membership.owners(), 4), 0);
+  EXPECT_EQ(audit.Close(), 0);
+}
+
 // The protocol checks the timeouts of at most kBatchMax segments in each tick of its timer.
 TEST(SimGlobalBooks, AModelOfMoreSegmentsThanATickLooksAtOutlivesLossesAHangAndAJoin) {
   GlobalWorld world(3, TestSeed(), 5 * RoundRobin::kBatchMax * 1024, {0}, 1, /*owners=*/1000);

@@ -293,7 +293,7 @@ WEIGHTMESH_API weightmesh_status weightmesh_course_record(const weightmesh_cours
                                                           weightmesh_record* record);
 
 /* Fills `streaming`. With options.fragments give it to weightmesh_set_streaming before each round
- * and each consensus. */
+ * and each consensus, and with "auto" also once after entering the run. */
 WEIGHTMESH_API weightmesh_status weightmesh_course_streaming(const weightmesh_course* course,
                                                              weightmesh_streaming* streaming);
 

@@ -128,6 +128,8 @@ class Training:
             self.course.drive(Kind.RESUME, record=record, step=result.step)
         outcome, shared = self._outcome(result, asks_again=True)
         self._drive(Kind.AFTER_ENTRY, self._entry_stages(result, shared, self.course.step), **outcome)
+        if self.course.is_auto:  # the library computes outer steps already during the first training step
+            self._replica.set_streaming(self.course.streaming())
 
     def _entry_stages(self, result: Result, shared: Saved | None, step_before: int):
         yield self._follow(result, shared, step_before, is_entry=True)

@@ -166,6 +166,8 @@ Status CourseCalls::Enter(const weightmesh_course_options* given, const weightme
   FillEvent(status, &event);
   weightmesh_round rounds = {};
   if (Status driven = Drive(event, weights, &rounds); !driven.ok()) status = driven;
+  // With "auto" the library computes outer steps already during the first training step.
+  if (planner_.settings().is_auto()) (void)PrepareSync();
   // The seed for the replica's data depends on the step at which it has entered.
   attachment_->set_entry_step(plan_.step);
   // A daemon that is shutting down (DRAINED) leaves the replica alone, like one that is absent.

@@ -88,6 +88,9 @@ Status GlobalStream::Set(weightmesh_streaming settings) {
     // Owners compute m = momentum·m + a from the mean update a, and take the step a + lead·m.
     fixed_momentum_ = {.momentum = 1 + step.lead - step.rate, .lead = step.lead};
   }
+  // The worker needs it at once, because it computes outer steps also during a long first step.
+  const auto lock = LockIfOpen();
+  if (worker_ != nullptr) worker_->protocol().context().trainer.fixed_momentum = fixed_momentum_;
   return {};
 }
 
@@ -136,6 +139,7 @@ Status GlobalStream::Open(GlobalWorker::Options options) {
     same_batch_detector_.See(reduction);
   };
   worker_ = std::make_unique<GlobalWorker>(&model_, std::move(options));
+  worker_->protocol().context().trainer.fixed_momentum = fixed_momentum_;
   answered_at_timeout_.reset();
   last_step_end_ = Clock::now();
   return worker_->Start();

@@ -159,8 +159,8 @@ class GlobalStream {
   bool chooses_regime_ = false;
   // The run began with newly initialized weights, and the script has not set them since.
   bool has_fresh_weights_ = false;
-  // The user's outer optimizer, if Set has been given a rate or a momentum.
-  std::optional<global::FixedMomentum> fixed_momentum_;
+  // As TrainerState::fixed_momentum. It outlasts a connection to the daemon.
+  std::optional<global::FixedMomentum> fixed_momentum_ = global::FixedMomentum{};
   Clock::time_point last_step_end_;
   SyncTimeBudget budget_;
   // How many own updates had been answered when a wait in Step last timed out, if one has.

@@ -10,11 +10,13 @@ a replica times its steps.
 from __future__ import annotations
 
 import ctypes
+import threading
 import unittest
+from concurrent.futures import ThreadPoolExecutor
 
 import numpy
 
-from meshes import MeshTest
+from meshes import SECONDS_MAX, MeshTest
 
 from weightmesh._native.library import library
 
@@ -52,6 +54,39 @@ class GlobalModel(MeshTest):
         with self.mesh(first, "first", **GLOBAL) as mesh, self.meanwhile(mesh.step):
             self.mesh(late, "late", **GLOBAL).leave()
         numpy.testing.assert_equal(late, first)
+
+    def test_a_joiner_uses_the_given_outer_step_before_its_own_first_step(self):
+        given = {"outer_rate": 1, "outer_momentum": 0.5, "wire": "fp32", **GLOBAL}
+        given["round_deadline_ms"] = 20  # the others go on without the joiner
+        has_begun, has_joined, has_gained = (threading.Event() for _ in range(3))
+
+        def work(mesh, own):
+            has_begun.set()
+            while not has_joined.is_set():
+                mesh.step()
+            first_step = mesh.steps
+
+            def step():
+                own["w"] += 1
+                self.clock.seconds += 1000
+                mesh.step()
+                # The given momentum doubles the training, also where the joiner is the owner. The
+                # default would add nothing to updates that agree. The other may be 200 steps ahead.
+                if own["w"].min() > 1.25 * (mesh.steps - first_step + 200):
+                    has_gained.set()
+
+            self.repeat(step, until=lambda _: has_gained.is_set())
+
+        models = [{"w": numpy.ones((96, 64), "f")} for _ in range(3)]
+        with ThreadPoolExecutor() as pool:
+            training = pool.submit(self.train, models[:2], work, **given)
+            self.assertTrue(has_begun.wait(SECONDS_MAX))
+            try:
+                late = self.mesh(models[2], "late", replicas_min=2, **given)
+            finally:
+                has_joined.set()
+            with late:
+                training.result()
 
     def test_a_checkpoint_sees_the_global_model_and_leaves_the_weights(self):
         def work(mesh, own):

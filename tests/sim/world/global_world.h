@@ -47,6 +47,7 @@ struct GlobalWorld {
     Updater updater;
     Protocol protocol;
     bool is_joining = false;
+    bool trains = true;
     int side = 0;  // replicas on different sides of a partition cannot talk
     double hangs_until = 0;
     double delay = 0;                 // added to each datagram that it sends
@@ -239,7 +240,7 @@ struct GlobalWorld {
   }
 
   void Train(PeerId id, Replica& replica, const Unlocked& unlocked = {}) {
-    if (trains) {
+    if (trains && replica.trains) {
       learn(id, replica.x);
       terms.step = step;
       if (std::isfinite(replica.uplink_rate)) terms.link_rate = replica.uplink_rate;

@@ -30,7 +30,9 @@ struct TrainerState {
   double step_seconds = 0;     // the duration of one such step
   double local_steps = 2;      // the measured number of steps between two updates of a segment
   double momentum_steps = 60;  // how many steps the outer momentum remembers
-  std::optional<FixedMomentum> fixed_momentum = {};  // the user's outer optimizer, if any
+  // The user's outer optimizer, or none for the adaptive one. A joiner may own segments before it
+  // knows which. It then takes the plain mean, because that overshoots neither.
+  std::optional<FixedMomentum> fixed_momentum = FixedMomentum{};
   bool is_from_scratch = false;  // the checkpoint says that the run began with fresh weights
 };
 
