@@ -30,6 +30,9 @@ class Trainer:
         self.passes = types.SimpleNamespace(step=0, awaits_update=False)
         self.watch = new_watch(list(self.weights.data), self.passes)
         for step in range(1, steps + 1):
+            if "averages" in habits:
+                self.watch.before_average(self.watch.sample())
+                self.watch.after_average(step - 1)
             self.watch.on_sync_point(self.watch.sample())
             self.weights += 1e-3 * torch.randn(8, 32)
             self.watch.after_sync()
@@ -109,6 +112,25 @@ class Edits(unittest.TestCase):
                     trainer.weights.copy_(live)
                     self.assertIn("has swapped", found)
                     self.assertTrue(vote.may_be_swapped)
+
+    def test_a_pull_that_another_rank_has_skipped_is_no_obstacle_unless_it_is_the_first(self):
+        for habit in "Lookahead", "Lookahead, clamp":
+            trainers = Trainer(habit, 20), Trainer("", 20)
+            self.assertEqual(obstacle(trainers, 20), "")
+            trainers[0].weights.copy_(trainers[0].ema)
+            self.assertIn("rank 0 has swapped", obstacle(trainers, 20))
+            # It could be a temporary interpolation with the initial weights.
+            self.assertIn("rank 0 has swapped", obstacle((Trainer(habit, 5), Trainer("", 5)), 5))
+
+    def test_a_first_pull_is_known_once_another_rank_has_kept_its_own(self):
+        trainers = Trainer("Lookahead", 5), Trainer("Lookahead", 5)
+        trainers[1].watch.before_average(trainers[1].watch.sample())
+        trainers[1].watch.after_average(5)
+        self.assertEqual(obstacle(trainers, 5), "")
+
+    def test_pulls_that_are_always_followed_by_an_average_become_usual(self):
+        trainers = [Trainer("Lookahead, averages", steps) for steps in (19, 20)]
+        self.assertEqual(obstacle(trainers, 19), "")
 
     def test_the_slow_weights_of_lookahead_are_a_swap_too(self):
         trainers = Trainer("Lookahead", 20), Trainer("Lookahead", 22)

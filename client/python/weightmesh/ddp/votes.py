@@ -89,6 +89,13 @@ class Edit(NamedTuple):
             or self.residual_distance > ratio * usual.residual_distance + last_move
         )
 
+    def repeats(self, usual: Edit, last_move: float) -> bool:
+        """Whether it is one more pull of Lookahead, or one more weight decay, like `usual`."""
+        if not all(each.is_rewrite and each.is_explained for each in (self, usual)):
+            return False
+        is_larger = self.exceeds(usual, _DISTANCE_RATIO_MAX, last_move)
+        return not is_larger and self.writes <= usual.writes
+
     def may_be_swap(self, last_edit: Edit, last_move: float) -> bool:
         """Whether this edit may be temporary. `last_edit` is the one that usually stays."""
         # If the script does not usually rewrite its weights, any unexplained rewrite or jump is
@@ -168,6 +175,7 @@ def find_obstacle(votes: Mapping[int, Vote], step: int, attempt: int, local_worl
     ratio = _DISTANCE_RATIO_AT_ONE_LINE_MAX if is_one_line else _DISTANCE_RATIO_MAX
     # A jump that all ranks have kept is common too, even if a smaller edit has followed it.
     common_distance = max(common.distance, min(x.edit_at_step.distance for x in votes.values()))
+    known_edits = {vote.last_edit for vote in votes.values()}
     for rank, vote in votes.items():
         edit = vote.edit
         # A rank at another step is compared with what it usually does.
@@ -176,7 +184,9 @@ def find_obstacle(votes: Mapping[int, Vote], step: int, attempt: int, local_worl
         # the first attempt, such writes may also come from a swap that was undone.
         has_more_writes = edit.is_rewrite and edit.writes > usual.writes
         is_near_swap = has_more_writes and attempt == 0 and not is_one_line
-        if edit.exceeds(usual, ratio, vote.last_move) or is_near_swap:
+        is_unusual = edit.exceeds(usual, ratio, vote.last_move) or is_near_swap
+        # A known pull will last even if other ranks lack it, as after they have skipped a batch.
+        if is_unusual and not any(edit.repeats(each, vote.last_move) for each in known_edits):
             return f"rank {rank} has swapped in weights that the other ranks do not have"
         # This rank has made a jump at `step` that another has yet to make. In a cross-validation,
         # rank 0 may still save its model while the others have reset theirs for the next fold.

@@ -232,7 +232,10 @@ class WeightWatch:
             return  # the script may restore the same backup again
         if (edit := self.edit(now)).share:
             # A slower machine has yet to make this edit, and will then be compared with this rank.
-            self.lasting.remember(self._passes.step, edit, self._baseline, now)
+            # The average also hides it from the next sync point, which would learn it as usual.
+            lasting = self.lasting
+            remember = lasting.remember_and_learn_usual if edit.is_explained else lasting.remember
+            remember(self._passes.step, edit, self._baseline, now)
             self._report_if_large(edit, self._baseline, now)
         self._weights_before_average = now
 

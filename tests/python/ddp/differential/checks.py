@@ -108,6 +108,10 @@ def _allowed_missed_averages(script, job):
     # While rank 0 evaluates or saves, the others go on to a swap that it will make later.
     reads_alone = script.has("evaluation", "rank 0") or script.has("periodic save")
     swaps_alone |= reads_alone and script.has("swap on all ranks")
+    # Lookahead's first pull cannot be told from a swap while some machine has not made it.
+    evaluates_twice = script.has("evaluation", "rank 0") and script.has("evaluation", "all ranks")
+    may_miss_pull = evaluates_twice or script.has("bad batch", "continue")
+    swaps_alone |= script.has("Lookahead", "loop") and may_miss_pull
     allowed = {  # by the words with which a warning gives its reason
         "swapped in": swaps_alone or script.has("no barrier before a reset"),
         "already replaced": script.has("no barrier before a reset"),

@@ -34,9 +34,10 @@ def generate(seed):
     if outcome == "stops":
         training_patterns.add_step(script, failing_patterns.add_missed_collective(script))
     elif outcome == "right":
-        training_patterns.add_step(script, training_patterns.choose_bad_batch(script))
+        bad_batch = training_patterns.choose_bad_batch(script)
+        training_patterns.add_step(script, bad_batch)
         _add_periodic_patterns(script)
-        training_patterns.add_reset(script)
+        training_patterns.add_reset(script, bad_batch)
         periodic_patterns.add_resume(script)
     periodic_patterns.add_ending(script)
     _add_header(script)

@@ -224,12 +224,15 @@ def _add_edits(script):
         )
 
 
-def add_reset(script):
+def add_reset(script, bad_batch):
     """Adds a reset or a rollback of the weights. Call it after the evaluations and saves."""
     form = script.choose("reset", "in place", "rollback", chance=0.2)
     if not form:
         return
     epoch = script.random.choice([1, 3])
+    # A bad batch's `continue` would skip a reset in that step, under DDP on all machines.
+    if bad_batch == epoch * EPOCH_BATCHES:
+        epoch = 4 - epoch
     # Without a barrier, faster machines reset their weights while rank 0 still needs the old ones.
     reads_alone = script.has("evaluation", "rank 0") or script.has("periodic save")
     has_barrier = reads_alone and not script.maybe("no barrier before a reset", 0.5)
