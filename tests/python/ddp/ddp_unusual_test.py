@@ -64,6 +64,10 @@ class Unusual(DdpTest):
             file.write({"weight": torch.ones(9999)}, 1, rescue_file.Cancellation())
         self.assertFalse((self.folder / RESCUED).exists())
 
+    def test_ranks_evaluate_one_model_although_an_average_has_drawn_one_in_early(self):
+        self.assert_ends(self.ddp("--local=2", UNUSUAL, "evaluates_while_rank_0_lags"), 0)
+        self.assert_equal_on([0, 1], "evaluated")
+
     def test_a_save_without_an_average_is_reported(self):
         names = "saves_an_early_copy", "saves_on_a_thread", "waits_for_a_file"
         self.assert_ends(launch := self.ddp("--local=2", "--nproc-per-node=2", UNUSUAL, *names), 0)

@@ -71,6 +71,28 @@ def restores_on_one_machine():
     until_synced(net, step)
 
 
+def evaluates_while_rank_0_lags():
+    """Rank 0 evaluates a step earlier, while the others wait with Lookahead's first pull."""
+    net = torch.nn.Linear(8, 8)
+    model, optimizer = DistributedDataParallel(net), torch.optim.SGD(net.parameters(), 0.01)
+    slow = [each.detach().clone() for each in net.parameters()]
+    for step in range(4):
+        if (RANK, step) == (0, 3):
+            time.sleep(1)
+            model.eval()  # this request is refused, so the forward pass makes another
+            with torch.no_grad():
+                model(torch.ones(8))
+            model.train()
+        model.zero_grad()
+        model(torch.randn(8) + RANK).square().sum().backward()
+        optimizer.step()
+    for weight, old in zip(net.parameters(), slow):
+        weight.data.lerp_(old, 0.5)
+    net.eval()
+    note("evaluated", digest(net.state_dict().values()))
+    dist.barrier()
+
+
 def trained_counter(net=None, steps=1):
     """Returns a briefly trained model. After a single step, no background sync can have arrived."""
     model = DistributedDataParallel(net or Counter())

@@ -73,6 +73,8 @@ class _Outcome(NamedTuple):
     obstacle: str = ""
     # Some rank has requested the average and is not ending, so it may request another.
     has_other_requester: bool = False
+    # The vote has drawn in a rank that was waiting for an average at an earlier step.
+    is_premature: bool = False
 
 
 class Voter:
@@ -93,6 +95,7 @@ class Voter:
         self._budget = TimeBudget()  # limits the time that optional averages take
         self._outcome = _Outcome()  # `_take_part` sets it, also when it runs for an interrupt
         self._wants_buffers = False  # true only during `broadcast_buffers`
+        self._is_requesting = False  # true while it takes part in the vote on its own request
         self._newest_vote_keys: dict[int, Key] = {}  # by step
         # By step and site: the ranks that have requested an average there.
         self._requesters: dict[tuple[int, int], set[int]] = {}
@@ -134,8 +137,9 @@ class Voter:
             else:  # rank 0 may evaluate its moving average, swap back, and then save
                 tries_again = request.access == Access.END and self._outcome.has_other_requester
             if not tries_again:
-                break
-        return obstacle
+                return obstacle
+        # The rank that lags may come to this line too, and must then get the same weights as we do.
+        return self._request_once(request) if self._outcome.is_premature else ""
 
     def concerns_all(self, obstacle: str) -> bool:
         """Whether this obstacle to the last request has also kept the others from their average."""
@@ -185,7 +189,9 @@ class Voter:
         # `is_waiting` means that an exception has cut an earlier request short, after which the
         # connection is unusable.
         if not agent.is_waiting and (reply := agent.send(message)).is_interrupt:
+            self._is_requesting = request is not None
             self._take_part(reply.key, request)
+            self._is_requesting = False
         else:
             self._timed_out_step = step
         return self._outcome.obstacle
@@ -220,6 +226,7 @@ class Voter:
             has_reset=self._reset_step == key.step,
             wants_buffers=self._wants_buffers,
             expects_save=request is not None and request.expects_save,
+            has_other_request=self._is_requesting and request is None,
             proposal=self.propose(),
         )
         # A restored backup is not reported as an edit, because `backups` will repair it.
@@ -261,7 +268,12 @@ class Voter:
         """Keeps what a vote at this rank's own step means for its further requests."""
         # Only the requesters have a `site`.
         requesters_are_ending = [x.is_final for x in votes.values() if x.site is not None]
-        self._outcome = _Outcome(obstacle, has_other_requester=not all(requesters_are_ending))
+        has_laggard = any(x.step < step and x.has_other_request for x in votes.values())
+        self._outcome = _Outcome(
+            obstacle,
+            has_other_requester=not all(requesters_are_ending),
+            is_premature=has_laggard and not any(requesters_are_ending),
+        )
         if any(requesters_are_ending) and not obstacle:
             self._final_average_step = step
         if obstacle and request is not None and request.access != Access.HINT:

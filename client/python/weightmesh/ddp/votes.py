@@ -144,6 +144,7 @@ class Vote(NamedTuple):
     has_reset: bool = False  # it has replaced its weights for good, at the step of the average
     wants_buffers: bool = False  # those of the lowest rank, also without an average
     expects_save: bool = False  # the last time, a save has followed its request at this line
+    has_other_request: bool = False  # this vote has interrupted its own request for an average
     proposal: Proposal = Proposal()
 
     @property
