@@ -171,11 +171,15 @@ void ExpectMajorityLosesNothing(uint64_t seed) {
   // If one machine pauses alone, the replicas that wait for it skip steps, with or without calls.
   // The number of steps taken is then not checked.
   bool pauses_alone = false;
+  // While the others pause, a joiner may lead by three rounds before HeadStart marks it as ahead.
+  // The others skip those steps.
+  uint64_t joiners_lead = 0;
   for (uint64_t k = 0; k < minority; ++k) {
     const auto deviation = static_cast<Deviation>(rng.Below(kDeviations));
     absl::StrAppend(&habits, " ", deviation);
     pauses_alone |= deviation == kLate ||
                     (deviation != kDies && script.validation + script.writing > absl::Seconds(3));
+    if (deviation == kJoins) joiners_lead += 3 * script.local_steps;
     AddWithDeviation(script, deviation, &rng, &job);
   }
   const bool has_ended = job.Play();
@@ -187,7 +191,8 @@ void ExpectMajorityLosesNothing(uint64_t seed) {
     for (const CallReport& call : trainer.calls()) {
       EXPECT_TRUE(call.has_agreed && call.model.step == call.called_at) << call.called_at;
     }
-    EXPECT_TRUE(pauses_alone || trainer.steps_taken() >= 0.95 * script.steps);
+    const uint64_t skipped_max = std::max(script.steps / 20, joiners_lead);
+    EXPECT_TRUE(pauses_alone || trainer.steps_taken() + skipped_max >= script.steps);
     EXPECT_GE(trainer.model().training, 0.9 * script.steps);
   }
 }
