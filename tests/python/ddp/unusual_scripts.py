@@ -78,7 +78,8 @@ def evaluates_while_rank_0_lags():
     slow = [each.detach().clone() for each in net.parameters()]
     for step in range(4):
         if (RANK, step) == (0, 3):
-            time.sleep(1)
+            while not os.path.exists("pulled"):
+                time.sleep(0.01)
             model.eval()  # this request is refused, so the forward pass makes another
             with torch.no_grad():
                 model(torch.ones(8))
@@ -88,6 +89,7 @@ def evaluates_while_rank_0_lags():
         optimizer.step()
     for weight, old in zip(net.parameters(), slow):
         weight.data.lerp_(old, 0.5)
+    open("pulled", "w").close()
     net.eval()
     note("evaluated", digest(net.state_dict().values()))
     dist.barrier()
