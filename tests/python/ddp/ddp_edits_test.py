@@ -97,6 +97,25 @@ class Edits(unittest.TestCase):
                 trainers[rank].weights.copy_(trainers[rank].ema)
                 self.assertIn("has swapped", obstacle(trainers, step))
 
+    def reported_as_replaced(self, *moves):
+        """Updates each tensor by 1, and then edits it by its move. Returns the reported indices."""
+        parameters, reported = [torch.zeros(8) for _ in moves], []
+        passes = types.SimpleNamespace(step=1, awaits_update=False)
+        watch = WeightWatch(parameters, passes, has_optimizer=True, on_large_edit=reported.extend)
+        for each in parameters:
+            each += 1
+        watch.after_update()
+        for each, move in zip(parameters, moves):
+            each += move
+        watch.on_sync_point(watch.sample())
+        return [k for k, each in enumerate(parameters) if any(each is x for x in reported)]
+
+    def test_a_reset_replaces_also_the_tensors_that_it_moves_little(self):
+        self.assertEqual(self.reported_as_replaced(100, 5, 0), [0, 1])
+
+    def test_a_moderate_edit_replaces_only_the_tensors_that_it_moves_far(self):
+        self.assertEqual(self.reported_as_replaced(10, 3, 3), [0])
+
     def test_lasting_noise_hides_no_swap(self):
         habits = "", "decay", "clamp", "Lookahead"
         for case in itertools.product(habits, (3e-4, 1e-3, 4e-3), (0.7, 0.99)):

@@ -121,10 +121,15 @@ class LastingEdits:
         return is_jump
 
     def replaced_mask(self, before: WeightSample, after: WeightSample) -> torch.Tensor:
-        """For each parameter, whether this edit goes much further than the last update has."""
+        """For each parameter, whether this edit goes much further than the last update has.
+
+        If the edit does so for the model as a whole, every parameter that it changes counts, as
+        with load_state_dict. A reset may move a bias or a gain by only a few updates.
+        """
         assert self._last_update is not None
-        of_update = WeightSample.distances(*self._last_update)
-        return after.distances(before) > _REPLACEMENT_UPDATES_MIN * of_update
+        limits = _REPLACEMENT_UPDATES_MIN * WeightSample.distances(*self._last_update)
+        distances = after.distances(before)
+        return distances > (0 if distances.norm() > limits.norm() else limits)
 
     def _classify(self, edit: Edit, before: WeightSample, after: WeightSample) -> _Kind:
         if not edit.is_rewrite:

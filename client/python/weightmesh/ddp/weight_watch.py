@@ -68,7 +68,7 @@ class WeightWatch:
 
     The sync library would take a large edit for divergence of the training. So
     on_large_edit(replaced) tells it that the script has made one. `replaced` has the parameters
-    that the edit has moved much further than an update does.
+    that the edit has replaced, as opposed to moving them by a few updates.
     """
 
     def __init__(
