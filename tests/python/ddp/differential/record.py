@@ -78,6 +78,13 @@ def moments(optimizers):
     return {"terms": terms}
 
 
+def optimizer_progress(optimizers):
+    """Changes with each update. It leaves out Lookahead's weights, which an average changes too."""
+    states = [state for each in optimizers for state in getattr(each, "optim", each).state.values()]
+    values = [value for state in states for name, value in state.items() if name != "slow"]
+    return _sum_of(values, checksum)
+
+
 def _write(kind, batch, **facts):
     event = {"kind": kind, "line": sys._getframe(2).f_lineno, "batch": batch, **facts}
     with open(f"{RANK}.events", "a") as file:

@@ -185,11 +185,11 @@ def _add_update(script):
     script.add(
         "update",
         """
-        scale, moments = scaler.get_scale(), record.moments(optimizers)
+        scale, progress = scaler.get_scale(), record.optimizer_progress(optimizers)
         for optimizer in optimizers:
             scaler.step(optimizer)
         scaler.update()
-        has_updated = record.moments(optimizers) != moments
+        has_updated = record.optimizer_progress(optimizers) != progress
         record.value("scaler", batch, [scaler.get_scale(), has_updated])
         """,
         counts_updates and when("scaler.get_scale() < scale", "continue"),
