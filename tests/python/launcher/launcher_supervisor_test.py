@@ -14,6 +14,8 @@ import random
 import signal
 import unittest
 
+import numpy
+
 from launcher.jobs import JOB_IS_OVER, JobTest
 from launcher.launches import eventually, lives
 
@@ -90,6 +92,8 @@ class Supervised(JobTest):
         self.assert_ends(late, JOB_IS_OVER)
         self.assertEqual((late.output(), self.checkpoint.read_bytes()), ("", model))
         self.assert_one_model_history(events, last_step)
+        with numpy.load(self.checkpoint) as file:
+            self.assertGreaterEqual(file["step"], last_step)
 
     def assert_one_model_history(self, events, last_step):
         trained = [each for each in events if "step" in each]
@@ -106,11 +110,13 @@ class Supervised(JobTest):
                     step = max((m["step"] - 1 for m in mixed if m["at"] < ready_at), default=0)
                 self.assertGreaterEqual(each.get("step", step), step, each)
                 step = each.get("step", step)
-        saved = [each for each in trained if each["event"] == "saved"]
+        # A trainer that outlives its killed launcher gets SIGTERM, and may save at an earlier step.
+        ending = [each for each in trained if each["at"] > self.killed_at]
+        saved = [each for each in ending if each["event"] == "saved"]
         self.assertGreaterEqual(min(each["step"] for each in saved), last_step)
         self.assertEqual(len({round(each["training"], 1) for each in saved}), 1, saved)
-        first_end = min(each["at"] for each in trained if each["event"] == "end")
-        later = {each["event"] for each in trained if each["at"] > first_end}
+        first_end = min(each["at"] for each in ending if each["event"] == "end")
+        later = {each["event"] for each in ending if each["at"] > first_end}
         self.assertLessEqual(later, {"saved", "left", "end"})
 
 
