@@ -147,11 +147,14 @@ def _saves(script):
 
 def _save(script, form, stem, kind, ema=""):
     if script.is_in_place:  # Gathering is a collective, so all ranks run this.
+        record = f'record.weights("{kind}", batch, state{ema}, file=path)'
+        # Without DTensors this form gathers nothing, so only the rank that saves reads the model.
+        is_alone = form == "full_tensor" and not script.has_dtensors
         return join(
             f'path = f"{stem}-{{batch}}.pt"',
             sharding_patterns.GATHERS[form],
             "rank or torch.save(state, path)",
-            f'record.weights("{kind}", batch, state{ema}, file=path)',
+            f"rank or {record}" if is_alone else record,
         )
     if form == "safetensors" and not script.lines_with("import save_file"):
         script.add("imports", "from safetensors.torch import save_file")
