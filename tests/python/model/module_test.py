@@ -143,6 +143,13 @@ class Changing(MeshTest):
                 with self.assertRaisesRegex(ValueError, text):
                     mesh.step()
 
+    def test_a_type_that_cannot_be_averaged_is_named_with_its_cure(self):
+        for dtype, cure in (torch.complex64, "view_as_real"), (torch.uint8, "a buffer"):
+            model = linear()
+            model.odd = torch.nn.Parameter(torch.zeros(3, dtype=dtype), requires_grad=dtype.is_complex)
+            with self.subTest(cure), self.assertRaisesRegex(TypeError, f"odd is of type {dtype}.*{cure}"):
+                self.mesh(model, "r", run_id=cure, frozen=True)
+
     def test_frozen_parameters_that_must_be_equal_are_checked(self):
         def frozen(bias):
             model = linear()

@@ -29,10 +29,16 @@ _Links = Dict[int, torch.Tensor]  # by tensor index: a view in its copy's memory
 _Views = Sequence[torch.Tensor]
 
 
-def check_types(tensor: torch.Tensor, master: torch.Tensor | None) -> None:
+def check_types(name: str, tensor: torch.Tensor, master: torch.Tensor | None) -> None:
     """Raises unless this parameter, and its master weights if any, can be synced."""
     if master is None and tensor.dtype not in (torch.float32, torch.float64, *_HALVES):
-        raise TypeError(f"weights of type {tensor.dtype} cannot be mixed; use float32")
+        if tensor.is_complex():
+            cure = "store it with torch.view_as_real, and call torch.view_as_complex in forward"
+        elif tensor.requires_grad:
+            cure = "use float32, bfloat16 or float16"
+        else:
+            cure = "make it a buffer, or name it in `local`"
+        raise TypeError(f"{name} is of type {tensor.dtype}, which cannot be averaged: {cure}")
     if master is not None and (master.shape != tensor.shape or master.dtype != torch.float32):
         raise ValueError(
             f"master_weights gave {master.dtype} of shape {tuple(master.shape)} for a parameter "

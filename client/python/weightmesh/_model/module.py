@@ -269,7 +269,7 @@ class ModuleWeights(Weights):
                 f"{self._names[k]} has another shape or order of memory than when the Mesh was made: "
                 + _NEW_MESH
             )
-        check_types(value, master)
+        check_types(self._names[k], value, master)
         if self.holders.rank == 0:  # the other ranks only check, so that all raise an error
             self._copies.add(k, value, master)
 
