@@ -88,6 +88,10 @@ class Unusual(DdpTest):
         self.assert_ends(self.ddp("--local=2", UNUSUAL, "trains_master_copies"), 1, "master copies")
         self.assertFalse((self.folder / RESCUED).exists())
 
+    def test_a_flat_buffer_of_the_parameters_learns_from_all_machines(self):
+        self.assert_healthy(self.ddp("--local=2", UNUSUAL, "trains_a_flat_buffer"))
+        self.assertLess(self.notes(0, "worst")[0], 0.01)
+
     def test_a_late_refusal_saves_the_average(self):
         self.assert_ends(self.ddp("--local=2", UNUSUAL, "is_refused_late"), 1, "send or recv")
         self.assertEqual(self.assert_equal_on([0, 1], "last"), [self.saved(RESCUED)])

@@ -274,6 +274,24 @@ def trains_master_copies():
     learner.train(1)
 
 
+def trains_a_flat_buffer():
+    """The optimizer holds a buffer that the parameters are views of, so syncs reach it."""
+    learner = Learner()
+    parameters = list(learner.net.parameters())
+    buffer = torch.cat([each.detach().flatten() for each in parameters])
+    for each, view in zip(parameters, buffer.split([each.numel() for each in parameters])):
+        each.data = view.view_as(each)
+    optimizer = torch.optim.SGD([buffer], 0.02)
+    for _ in range(200):
+        learner.net.zero_grad()
+        learner.loss().backward()
+        buffer.grad = torch.cat([each.grad.flatten() for each in parameters])
+        optimizer.step()
+        time.sleep(0.01)
+    learner.net.eval()
+    note("worst", max(learner.loss(learner.net, rank).item() for rank in range(SIZE)))
+
+
 def is_refused_late():
     """The send is refused after some training, so weightmesh must first save the average."""
     model = trained_counter(steps=5)

@@ -7,15 +7,15 @@ bypass DistributedDataParallel (DDP).
 The hooks of optimizers and collectives call these checks. Each looks at one call of the script. If
 it finds such a pattern, `refuse` ends the script and says what to change.
 
-`check_update` follows each optimizer step. `check_other_optimizer` follows a step of an optimizer
-that holds no parameter of the models, until the models' first update. The other checks of Guards
-precede a collective across machines.
+`check_optimizer` precedes each optimizer step, and `check_update` follows it. The other checks of
+Guards precede a collective across machines.
 """
 
 from __future__ import annotations
 
 import sys
 import traceback
+import weakref
 from typing import Sequence
 
 import torch
@@ -23,6 +23,7 @@ from torch.optim import Optimizer
 
 from .._state.values import local_part
 from .errors import PORT_ADVICE, refuse
+from .master_copies import holds_master_copies
 from .models import Models, parameters_of, share_memory
 from .passes import Passes
 
@@ -72,6 +73,7 @@ class Guards:
 
     def __init__(self, models: Models, passes: Passes) -> None:
         self._models, self._passes = models, passes
+        self._checked_optimizers: weakref.WeakSet[Optimizer] = weakref.WeakSet()
         # The number of optimizer updates when a collective last wrote what may be weights.
         self._updates_at_last_weight_write: int | None = None
 
@@ -100,11 +102,12 @@ class Guards:
                 "Call the wrapper and then backward(), with a step's last pass outside no_sync",
             )
 
-    def check_other_optimizer(self, optimizer: Optimizer) -> None:
+    def check_optimizer(self, optimizer: Optimizer) -> None:
         """Refuses an optimizer that holds master copies instead of the models' parameters."""
-        own, trained = parameters_of(optimizer), self._models.trained()
-        has_same_size = sum(map(torch.numel, own)) == sum(map(torch.numel, trained))
-        if has_same_size and not self._models.optimizers():
+        if optimizer in self._checked_optimizers:
+            return
+        self._checked_optimizers.add(optimizer)
+        if holds_master_copies(optimizer, self._models):
             refuse(
                 "its optimizer updates master copies of the weights, which would undo every sync",
                 "Give the optimizer the model's own parameters, and use torch.autocast",

@@ -78,7 +78,11 @@ def after_backward(rank: Rank, synced: set[int]) -> None:
 
 
 def before_update(rank: Rank, optimizer: Optimizer) -> None:
-    if rank.run is None or not rank.is_in_script() or not rank.models.is_trained_by(optimizer):
+    if rank.run is None or not rank.is_in_script():
+        return
+    if rank.agent.nnodes > 1 and not guards.is_capturing():
+        rank.guards.check_optimizer(optimizer)
+    if not rank.models.is_trained_by(optimizer):
         return
     if guards.is_capturing():
         rank.run.watch.expect_unseen_updates()
@@ -98,6 +102,3 @@ def after_update(rank: Rank, optimizer: Optimizer) -> None:
     if rank.models.is_trained_by(optimizer):
         with rank.passes.internal():
             rank.run.after_update()
-    # This optimizer may hold master copies of the weights, which would undo each sync.
-    elif rank.agent.nnodes > 1 and rank.run.watch.updates == 0:
-        rank.guards.check_other_optimizer(optimizer)
