@@ -14,6 +14,7 @@
 
 #include <algorithm>
 #include <cstdint>
+#include <cstdlib>
 #include <functional>
 #include <string>
 #include <vector>
@@ -95,6 +96,28 @@ TEST(Job, ALauncherLearnsOfTheEndBeforeTheFinishedMachineIsGone) {
     ASSERT_TRUE(machines.Run(30 * kSecond, [&] { return first.end() == End::kFinished; }));
     machines.sim().RunFor(absl::Milliseconds(20));
     EXPECT_NE(slow.node().job().record.ends_at, 0u) << seed;
+  }
+}
+
+// A launcher that takes the first machine for lost leaves a file that makes that machine refuse its
+// next job. The machines end a few milliseconds apart, so that their farewells cross.
+TEST(Job, AFirstMachineThatFinishesWithTheOthersIsNeverTakenForLost) {
+  for (const uint32_t count : {2U, 3U}) {
+    for (int lead = -100; lead <= 100; ++lead) {
+      SCOPED_TRACE(absl::StrCat(count, " machines, lead ", lead));
+      LaunchedMachines machines(/*seed=*/1000 + lead);
+      const std::vector<SimLaunch*> all = Train(&machines, count, {.replicas = count});
+      for (SimLaunch* launch : all) launch->RestartTrainer({}, absl::Hours(1));
+      machines.Run(kSecond);
+      machines.sim().Disorder(absl::Milliseconds(100), /*duplicate=*/0);
+      const std::vector<SimLaunch*> first = {all[0]};
+      const std::vector<SimLaunch*> others(all.begin() + 1, all.end());
+      for (SimLaunch* launch : lead > 0 ? first : others) launch->Finish();
+      machines.sim().RunFor(std::abs(lead) * absl::Milliseconds(3));
+      for (SimLaunch* launch : lead > 0 ? others : first) launch->Finish();
+      ASSERT_TRUE(machines.Run(20 * kSecond, AreGone(all)));
+      for (const SimLaunch* other : others) EXPECT_FALSE(other->node().job().first_node_is_lost);
+    }
   }
 }
 

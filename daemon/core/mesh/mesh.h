@@ -163,6 +163,7 @@ class Mesh {
 
   // This node tells some others that it leaves.
   void Leave();
+  bool has_left() const { return swim_.has_left(); }
   // Whether all of them have answered, or cannot be reached.
   bool leave_is_heard() const { return told_of_leave_.empty() || swim_.living() <= 1; }
 

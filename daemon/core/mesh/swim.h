@@ -105,6 +105,7 @@ class Swim {
   // Tells some others at once that this node leaves. It probes nobody from now on, and still
   // answers.
   void Leave(absl::Time now, SwimActions* actions);
+  bool has_left() const { return self().state == MemberState::kLeft; }
 
  private:
   // This node probes another one: first directly, then by way of others.
@@ -138,7 +139,6 @@ class Swim {
   Message MakeMessage(NodeId to, SessionId session, const Message* request = nullptr);
   MemberUpdate MakeUpdate(const Member& member) const;
   void MergeAnswer(absl::Time now, const Message& answer, SwimActions* actions);
-  bool has_left() const { return self().state == MemberState::kLeft; }
 
   // swim_merge.cc
   void MergeMessage(absl::Time now, const Message& message, SwimActions* actions);

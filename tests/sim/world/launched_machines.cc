@@ -84,7 +84,10 @@ void SimLaunch::Poll(absl::Duration now) {
     trainer_->Kill();
     ends_at_ = now + line_.after;
   }
-  if (!ends_at_.has_value() || now < *ends_at_) return;
+  if (ends_at_.has_value() && now >= *ends_at_) Finish();
+}
+
+void SimLaunch::Finish() {
   launch_.trainers_finished = 1;
   Leave(End::kFinished);
 }

@@ -49,6 +49,8 @@ class SimLaunch {
   void Poll(absl::Duration now);
   // Ends the daemon and the trainer without notice, as a power cut would.
   void Kill();
+  // The script exits with 0 at this moment, whatever its Line says.
+  void Finish();
   // The trainer dies, and the launcher starts it again.
   void RestartTrainer(StepModel checkpoint, absl::Duration before);
 
