@@ -346,9 +346,14 @@ class Mesh:
         """
         return self._agree(epsilon, timeout, saves=False)
 
+    def _consensus_step(self) -> int | None:
+        """The step that a consensus is meant for. With None the library guesses it from the calls."""
+        if self._loops.stop is not None:
+            return self._steps
+        return self._loops.reached and self._loops.reached.step
+
     def _agree(self, epsilon, timeout, saves):
-        reached = self._loops.reached
-        stop = (reached and reached.step) if self._loops.stop is None else self._steps
+        stop = self._consensus_step()
         self._act(lambda: self._weights.ranks.on_all(self._weights.look_outside))  # this also carries a wish to stop
         return self._act(lambda: self._training.agree(epsilon, timeout, stop, saves))
 

@@ -68,6 +68,11 @@ class Unusual(DdpTest):
         self.assert_ends(self.ddp("--local=2", UNUSUAL, "evaluates_while_rank_0_lags"), 0)
         self.assert_equal_on([0, 1], "evaluated")
 
+    def test_a_rank_that_has_voted_for_an_average_is_never_taken_for_a_lagging_loop(self):
+        options = "--local=3", "--regime=pretraining"
+        self.assert_healthy(self.ddp(*options, UNUSUAL, "evaluates_twice_after_a_resume"))
+        self.assert_equal_on([0, 1, 2], "evaluated")
+
     def test_a_save_without_an_average_is_reported(self):
         names = "saves_an_early_copy", "saves_on_a_thread", "waits_for_a_file"
         self.assert_ends(launch := self.ddp("--local=2", "--nproc-per-node=2", UNUSUAL, *names), 0)

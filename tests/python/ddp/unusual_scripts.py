@@ -95,6 +95,32 @@ def evaluates_while_rank_0_lags():
     dist.barrier()
 
 
+def evaluates_twice_after_a_resume():
+    """Rank 2 is a step ahead at the first evaluation, so that average is known as step 25's.
+
+    The second one comes five steps after the resume. A loop that had joined in the middle of an
+    epoch of five steps would mean step 25 again, but this one does not.
+    """
+    net = Counter()
+    model, optimizer = DistributedDataParallel(net), torch.optim.Adam(net.parameters())
+    moments = {name: torch.zeros(SIZE) for name in ("exp_avg", "exp_avg_sq")}
+    optimizer.state[net.weight] = {"step": torch.tensor(24.0), **moments}
+    for step in range(25, 30):
+        model.zero_grad()
+        model(RANK).backward()
+        optimizer.step()
+        if (RANK, step) == (2, 26):
+            open("ahead", "w").close()
+            time.sleep(1)
+        if step == 29 or (step == 25 and RANK != 2):
+            while not os.path.exists("ahead"):
+                time.sleep(0.01)
+            model.eval()
+            model.train()
+    note("evaluated", digest(net.parameters()))
+    dist.barrier()
+
+
 def trained_counter(net=None, steps=1):
     """Returns a briefly trained model. After a single step, no background sync can have arrived."""
     model = DistributedDataParallel(net or Counter())

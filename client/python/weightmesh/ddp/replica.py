@@ -218,6 +218,13 @@ class Replica(Mesh):
         with self._keeping_rates():
             self.consensus()
 
+    def _consensus_step(self) -> int:
+        """Overrides Mesh: the ranks have voted to average now, so no call means an earlier step.
+
+        Otherwise the library might take this rank for a late loop, and let the others wait in vain.
+        """
+        return self.steps
+
     def fits_model(self) -> bool:
         """False if the script has moved the model or changed its layers."""
         try:
