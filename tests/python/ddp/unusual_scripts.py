@@ -78,8 +78,7 @@ def evaluates_while_rank_0_lags():
     slow = [each.detach().clone() for each in net.parameters()]
     for step in range(4):
         if (RANK, step) == (0, 3):
-            while not os.path.exists("pulled"):
-                time.sleep(0.01)
+            await_file("pulled")
             model.eval()  # this request is refused, so the forward pass makes another
             with torch.no_grad():
                 model(torch.ones(8))
@@ -93,6 +92,11 @@ def evaluates_while_rank_0_lags():
     net.eval()
     note("evaluated", digest(net.state_dict().values()))
     dist.barrier()
+
+
+def await_file(path):
+    while not os.path.exists(path):
+        time.sleep(0.01)
 
 
 def evaluates_twice_after_a_resume():
@@ -111,10 +115,11 @@ def evaluates_twice_after_a_resume():
         optimizer.step()
         if (RANK, step) == (2, 26):
             open("ahead", "w").close()
-            time.sleep(1)
+            await_file("evaluates0")
+            await_file("evaluates1")
         if step == 29 or (step == 25 and RANK != 2):
-            while not os.path.exists("ahead"):
-                time.sleep(0.01)
+            await_file("ahead")
+            open(f"evaluates{RANK}", "w").close()
             model.eval()
             model.train()
     note("evaluated", digest(net.parameters()))
@@ -307,12 +312,12 @@ def trains_a_flat_buffer():
     buffer = torch.cat([each.detach().flatten() for each in parameters])
     for each, view in zip(parameters, buffer.split([each.numel() for each in parameters])):
         each.data = view.view_as(each)
-    optimizer = torch.optim.SGD([buffer], 0.02)
+    learner.optimizer = torch.optim.SGD([buffer], 0.02)
     for _ in range(200):
         learner.net.zero_grad()
         learner.loss().backward()
         buffer.grad = torch.cat([each.grad.flatten() for each in parameters])
-        optimizer.step()
+        learner.optimizer.step()
         time.sleep(0.01)
     learner.net.eval()
     note("worst", max(learner.loss(learner.net, rank).item() for rank in range(SIZE)))
