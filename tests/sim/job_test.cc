@@ -100,13 +100,14 @@ TEST(Job, ALauncherLearnsOfTheEndBeforeTheFinishedMachineIsGone) {
 }
 
 // A launcher that takes the first machine for lost leaves a file that makes that machine refuse its
-// next job. The machines end a few milliseconds apart, so that their farewells cross.
+// next job. The machines finish up to 300 ms apart, so some leave while others still say goodbye.
 TEST(Job, AFirstMachineThatFinishesWithTheOthersIsNeverTakenForLost) {
   for (const uint32_t count : {2U, 3U}) {
     for (int lead = -100; lead <= 100; ++lead) {
       SCOPED_TRACE(absl::StrCat(count, " machines, lead ", lead));
       LaunchedMachines machines(/*seed=*/1000 + lead);
       const std::vector<SimLaunch*> all = Train(&machines, count, {.replicas = count});
+      // The training ends, but the launches stay until Finish.
       for (SimLaunch* launch : all) launch->RestartTrainer({}, absl::Hours(1));
       machines.Run(kSecond);
       machines.sim().Disorder(absl::Milliseconds(100), /*duplicate=*/0);

@@ -173,7 +173,8 @@ void Job::NotifyLauncherOfChange() {
   // Admit sets this when it finds a job that has finished. The wait ends with a peer of the next
   // job. A first machine starts that job itself.
   if (has_peer_in_job || launch_.opens) state_.awaits_next_job = false;
-  // Nobody tells a daemon that has left the mesh of their finish, so their silence proves nothing.
+  // A daemon that has left the mesh is not told when the first machine finishes. So it must not
+  // conclude from a later silence that this machine is lost.
   const bool can_lose = !context_->mesh().has_left() || state_.first_node_is_lost;
   state_.first_node_is_lost = can_lose && IsFirstMachineLost();
   // A local trainer that was asked to stop counts at once, even while the others still save.
