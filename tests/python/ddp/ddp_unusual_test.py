@@ -93,6 +93,20 @@ class Unusual(DdpTest):
         self.assert_ends(self.ddp("--local=2", UNUSUAL, "trains_master_copies"), 1, "master copies")
         self.assertFalse((self.folder / RESCUED).exists())
 
+    def test_a_script_that_undoes_every_sync_is_stopped_on_all_ranks_and_its_model_is_saved(self):
+        places = {"by_hand": 2, "beside_an_idle_optimizer": 1, "within_an_optimizer": 1}
+        for place, ranks in places.items():
+            with self.subTest(place):
+                options = "--local=2", f"--nproc-per-node={ranks}"
+                launch = self.ddp(*options, UNUSUAL, f"updates_copies_{place}")
+                self.assert_ends(launch, 1)
+                self.assertEqual(launch.errors().count("which undoes every sync"), 2 * ranks)
+                (self.folder / RESCUED).unlink()
+
+    def test_an_optimizer_with_an_iterate_of_its_own_is_refused_unless_the_machine_is_alone(self):
+        self.assert_ends(self.ddp("--local=2", UNUSUAL, "trains_by_dual_averaging"), 1, "own state")
+        self.assert_healthy(self.ddp("--local=1", UNUSUAL, "trains_by_dual_averaging"))
+
     def test_a_flat_buffer_of_the_parameters_learns_from_all_machines(self):
         self.assert_healthy(self.ddp("--local=2", UNUSUAL, "trains_a_flat_buffer"))
         self.assertLess(self.notes(0, "worst")[0], 0.01)

@@ -305,6 +305,63 @@ def trains_master_copies():
     learner.train(1)
 
 
+def trains_hidden_copies(new_update):
+    """new_update(parameters, copies) returns the function that updates the copies."""
+    net = torch.nn.Sequential(torch.nn.Linear(8, 32), torch.nn.Linear(32, 8))
+    model, parameters = DistributedDataParallel(net), list(net.parameters())
+    update = new_update(parameters, [each.detach().clone() for each in parameters])
+    for _ in range(3000):
+        model.zero_grad()
+        (model(torch.randn(16, 8)) - 4 * RANK + 2).square().mean().backward()
+        update()
+        time.sleep(0.005)
+
+
+def overwrite(parameters, copies):
+    for parameter, master in zip(parameters, copies):
+        parameter.data.copy_(master.sub_(parameter.grad, alpha=0.01))
+
+
+def updates_copies_by_hand():
+    trains_hidden_copies(lambda parameters, copies: lambda: overwrite(parameters, copies))
+
+
+def updates_copies_beside_an_idle_optimizer():
+    def new_update(parameters, copies):
+        optimizers = torch.optim.SGD(parameters, 0.01), torch.optim.SGD(copies, 0.01)
+
+        def update():
+            for parameter, master in zip(parameters, copies):
+                master.grad = parameter.grad
+            optimizers[1].step()
+            for parameter, master in zip(parameters, copies):
+                parameter.data.copy_(master)
+
+        return update
+
+    trains_hidden_copies(new_update)
+
+
+def updates_copies_within_an_optimizer():
+    class Optimizer(torch.optim.Optimizer):
+        def __init__(self, parameters, copies):
+            super().__init__(parameters, {})
+            self.tensors = parameters, copies
+
+        def step(self):
+            overwrite(*self.tensors)
+
+    trains_hidden_copies(lambda *tensors: Optimizer(*tensors).step)
+
+
+def trains_by_dual_averaging():
+    """The optimizer has the state of MADGRAD."""
+    learner = Learner()
+    for each in learner.net.parameters():
+        learner.optimizer.state[each].update(x0=each.detach().clone(), grad_sum_sq=each.data**2)
+    learner.train(1)
+
+
 def trains_a_flat_buffer():
     """The optimizer holds a buffer that the parameters are views of, so syncs reach it."""
     learner = Learner()

@@ -7,8 +7,8 @@ bypass DistributedDataParallel (DDP).
 The hooks of optimizers and collectives call these checks. Each looks at one call of the script. If
 it finds such a pattern, `refuse` ends the script and says what to change.
 
-`check_optimizer` precedes each optimizer step, and `check_update` follows it. The other checks of
-Guards precede a collective across machines.
+`check_optimizer` precedes each optimizer step, and `check_update` and `check_state` follow it. The
+other checks of Guards precede a collective across machines.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from torch.optim import Optimizer
 
 from .._state.values import local_part
 from .errors import PORT_ADVICE, refuse
-from .master_copies import holds_master_copies
+from .master_copies import holds_master_copies, keeps_own_iterate
 from .models import Models, parameters_of, share_memory
 from .passes import Passes
 
@@ -74,6 +74,7 @@ class Guards:
     def __init__(self, models: Models, passes: Passes) -> None:
         self._models, self._passes = models, passes
         self._checked_optimizers: weakref.WeakSet[Optimizer] = weakref.WeakSet()
+        self._checked_states: weakref.WeakSet[Optimizer] = weakref.WeakSet()
         # The number of optimizer updates when a collective last wrote what may be weights.
         self._updates_at_last_weight_write: int | None = None
 
@@ -111,6 +112,19 @@ class Guards:
             refuse(
                 "its optimizer updates master copies of the weights, which would undo every sync",
                 "Give the optimizer the model's own parameters, and use torch.autocast",
+            )
+
+    def check_state(self, optimizer: Optimizer) -> None:
+        """Refuses an optimizer of the models that computes the weights from its own state."""
+        if optimizer in self._checked_states:
+            return
+        self._checked_states.add(optimizer)
+        if keeps_own_iterate(optimizer):
+            refuse(
+                f"its optimizer {type(optimizer).__name__} computes the weights from its own "
+                "state, which would undo every sync",
+                "Use an optimizer that adds its update to the weights, such as AdamW, or MADGRAD "
+                "with momentum=0",
             )
 
     def check_outputs(

@@ -4,6 +4,9 @@ Such a script overwrites the parameters from the copies in each step, which undo
 between machines. The copies may be separate tensors or flat buffers with padding, may be divided
 among several optimizers, and may stand for only some parameters. In each case they equal their
 parameters until the optimizer's first step, so that is when `holds_master_copies` must be asked.
+
+`keeps_own_iterate` recognizes optimizers whose state has the same effect. It must be asked after
+the first step, which creates that state.
 """
 
 from __future__ import annotations
@@ -19,6 +22,8 @@ from .models import Models, parameters_of, share_memory
 _WINDOW = 8
 # A single window may span two parameters of a flat buffer, or lie in a constant one.
 _WINDOWS = 5
+# The state entries of MADGRAD with momentum, Mirror MADGRAD, and D-Adaptation's SGD and AdaGrad.
+_OWN_ITERATE_KEYS = {"x0", "grad_sum_sq"}, {"z", "grad_sum_sq"}, {"x0", "z"}, {"x0", "sk"}
 
 
 def holds_master_copies(optimizer: Optimizer, models: Models) -> bool:
@@ -39,6 +44,16 @@ def holds_master_copies(optimizer: Optimizer, models: Models) -> bool:
     updated = _plain_values([x for x in foreign if x.grad is not None])
     windows = _varied_windows(max(updated, key=torch.numel).reshape(-1)) if updated else []
     return any(_contains(x, window) for x in _plain_values(unheld) for window in windows)
+
+
+def keeps_own_iterate(optimizer: Optimizer) -> bool:
+    """Whether the optimizer pulls the weights to a point that it computes from its state alone.
+
+    That erases a sync within some ten steps, which looks like training from outside. So such
+    optimizers are recognized by the names in their state.
+    """
+    states = (each for each in getattr(optimizer, "state", {}).values() if isinstance(each, dict))
+    return any(keys <= state.keys() for state in states for keys in _OWN_ITERATE_KEYS)
 
 
 def _size(tensors: list[torch.Tensor]) -> int:

@@ -162,6 +162,10 @@ class Models:
         """The optimizers that update some parameter of the wrappers."""
         return list(filter(self.is_trained_by, self.all_optimizers()))
 
+    def has_third_party_optimizer(self) -> bool:
+        """Whether the script has an optimizer whose class is not a part of PyTorch."""
+        return any(not type(x).__module__.startswith("torch.") for x in self.all_optimizers())
+
     @contextlib.contextmanager
     def unfrozen(self) -> Iterator[None]:
         """Makes all trained parameters require gradients briefly, so that the Mesh includes them.

@@ -100,5 +100,7 @@ def after_update(rank: Rank, optimizer: Optimizer) -> None:
     if rank.run is None or not rank.is_in_script() or guards.is_capturing():
         return
     if rank.models.is_trained_by(optimizer):
+        if rank.agent.nnodes > 1:
+            rank.guards.check_state(optimizer)
         with rank.passes.internal():
             rank.run.after_update()

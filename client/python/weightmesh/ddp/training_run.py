@@ -34,12 +34,14 @@ from .averaging import Averager
 from .collectives import Collectives
 from .daemon_client import Op
 from .ending import Ending
+from .errors import refuse
 from .loops import Loop
 from .models import Models
 from .replica import Replica
 from .reports import Reports
 from .rescue import Rescue
 from .script_files import ScriptFiles
+from .undone_syncs import UndoneSyncs
 
 
 class TrainingRun:
@@ -74,6 +76,8 @@ class TrainingRun:
         # `before_update` has redone an average, which `after_update` has yet to broadcast.
         self._must_broadcast_repair = False
         self._wrappers_with_common_buffers: set[int] = set()  # ids; see `after_backward`
+        self._undone_syncs = UndoneSyncs()
+        self._edits_at_last_sync = 0
 
     def on_step_start(self) -> bool:
         """Call it at the first forward pass of a step. It syncs if this is a sync point.
@@ -93,10 +97,17 @@ class TrainingRun:
             watch.restores_before_updates,
             has_restored,
             self._rescue.wants_shards,
+            self._undoes_syncs(),
         )
         if not flags:  # the other local ranks do not make this forward pass
             return False
-        is_perturbed, self._syncs_after_updates, has_restored, wants_shards = flags
+        is_perturbed, self._syncs_after_updates, has_restored, wants_shards, undoes_syncs = flags
+        if undoes_syncs:
+            refuse(
+                "it overwrites the weights in each step, as from master copies, which undoes every "
+                "sync",
+                "Update the model's own parameters in place, and use torch.autocast",
+            )
         # Under FSDP2 a rescue file needs the shards of all local ranks.
         if wants_shards:
             self._rescue.offer_shards()
@@ -169,6 +180,12 @@ class TrainingRun:
         if self._loop.is_framework or self._pass_step_barrier(is_within_step=True):
             self._sync()
 
+    def _undoes_syncs(self) -> bool:
+        """Whether the script must be stopped, because it learns nothing from the other machines."""
+        # The last machine gets no further evidence once the others have stopped for this reason.
+        undone = self._undone_syncs
+        return undone.is_certain or (undone.is_suspected and bool(self._agent.absent_ranks()))
+
     def _any_local_rank(self, *flags: bool) -> list[bool]:
         """Whether each flag holds on any rank of this machine; empty if the others do not come."""
         if self._agent.local_world_size == 1:
@@ -204,6 +221,7 @@ class TrainingRun:
     def _sync(self) -> None:
         """Lets the Mesh catch up with the script's step, which may change the weights."""
         self._synced_step = self._passes.step
+        watch, before = self.watch, self.watch.baseline
         try:
             self.replica.advance_to(self._passes.step)
         except (RuntimeError, TypeError, ValueError):  # for example, the model has new layers
@@ -211,4 +229,9 @@ class TrainingRun:
             # The first rank that fails ends the others, so wait until they have saved, too.
             self._agent.request(Op.BEFORE_ERROR)
             raise
-        self.watch.after_sync()
+        watch.after_sync()
+        if self._agent.nnodes > 1:
+            has_edited = watch.edits > self._edits_at_last_sync
+            may_have_undone = has_edited or self._models.has_third_party_optimizer()
+            self._undone_syncs.on_sync(before, watch.baseline, may_have_undone)
+            self._edits_at_last_sync = watch.edits

@@ -83,6 +83,7 @@ class WeightWatch:
         self._baseline, self._baseline_step = self._sampler.take(), passes.step
         self.lasting = LastingEdits(self._baseline)  # learns which edits are usual for this script
         self.updates = 0  # of the optimizers, so far
+        self.edits = 0  # the lasting ones so far, including updates that no hook has seen
 
         # The weights just before the last sync, or just after the last average if that came later.
         # `after_update` measures the update's distance from here.
@@ -110,6 +111,10 @@ class WeightWatch:
     def parameters(self) -> list[torch.Tensor]:
         """Under FSDP2 these are this rank's shards, which a load may replace."""
         return list(map(local_part, self._trained))
+
+    @property
+    def baseline(self) -> WeightSample:
+        return self._baseline
 
     def sample(self) -> WeightSample:
         return self._sampler.take()
@@ -250,6 +255,7 @@ class WeightWatch:
         self, before: WeightSample, after: WeightSample, step: int, latest_step: int
     ) -> None:
         """Takes an edit as a part of the training. It was made from `step` to `latest_step`."""
+        self.edits += 1
         edit = self.lasting.describe(before, after)
         if self.lasting.remember_and_learn_usual(step, edit, before, after):
             self._has_jumped, self.jump_step = True, latest_step
