@@ -73,6 +73,7 @@ TEST_F(TrainerSurroundingsTest, TheSocketFileIsMounted) {
     StartDaemon();
     EXPECT_THAT(Attach(mounted), AllOf(StartsWith("ALONE"), HasSubstr("replaced"),
                                        HasSubstr("mount the socket's folder")));
+    daemon_.reset();  // it must not outlive this thread
   });
 }
 
@@ -86,6 +87,7 @@ TEST_F(TrainerSurroundingsTest, TheMountedFolderIsReplaced) {
     std::filesystem::remove_all(folder_ / "run");
     StartDaemon();
     EXPECT_THAT(Attach(socket), HasSubstr("folder has been deleted or replaced"));
+    daemon_.reset();  // it must not outlive this thread
   });
 }
 

@@ -48,6 +48,8 @@ bool Await(const std::function<bool()>& holds, absl::Duration limit) {
 Child::Child(std::vector<std::string> arguments, std::string log_file,
              const std::vector<std::string>& environment)
     : log_file_(std::move(log_file)), log_begin_(ReadFile(log_file_).size()) {
+  thread_local const auto this_thread = std::make_shared<const int>();
+  starting_thread_ = this_thread;
   signal(SIGPIPE, SIG_IGN);
   int in[2];
   int out[2];
@@ -87,6 +89,7 @@ Child::Child(std::vector<std::string> arguments, std::string log_file,
 }
 
 Child::~Child() {
+  EXPECT_FALSE(starting_thread_.expired()) << "a thread has ended before its child " << log_file_;
   {
     const std::lock_guard lock(must_live_mutex);
     if (children_that_must_live.erase(this) > 0) ReportEnd();

@@ -4,6 +4,7 @@
 #include <sys/types.h>
 
 #include <functional>
+#include <memory>
 #include <string>
 #include <vector>
 
@@ -23,7 +24,8 @@ class Child {
  public:
   // Starts arguments[0]. `environment` ("NAME=value") is added to that of this process. Standard
   // error is appended to `log_file`; standard input and output are pipes. Aborts the test program
-  // if the child cannot be started.
+  // if the child cannot be started. The kernel kills the child when the calling thread ends, so
+  // that thread must outlive this object. Otherwise the destructor fails the test.
   Child(std::vector<std::string> arguments, std::string log_file,
         const std::vector<std::string>& environment = {});
   // Kills the child if it still runs.
@@ -63,6 +65,7 @@ class Child {
 
   const std::string log_file_;
   size_t log_begin_ = 0;
+  std::weak_ptr<const int> starting_thread_;  // expires when that thread ends
   pid_t pid_ = -1;
   bool end_is_reported_ = false;
   FileDescriptor to_;
