@@ -14,7 +14,7 @@ import time
 import types
 from unittest import mock
 
-from integrations.frameworks import Latecomer, ScriptedMesh
+from integrations.frameworks import LeadingLatecomer, ScriptedMesh
 
 from weightmesh._lifecycle import interrupt
 from weightmesh._native.replica import Replica, Request
@@ -90,7 +90,7 @@ class Endings:
 
     def test_a_quantized_joiner_with_most_of_the_training_brings_its_true_step(self):
         (path,) = self.run_replicas(lambda _: self.preempted(98, self.id(), True), 1)
-        latecomer, more = Latecomer(after=3), ({}, {}, {"resume": path})
+        latecomer, more = LeadingLatecomer(after=3), ({}, {}, {"resume": path})
         found = self.run_replicas(
             lambda k: self.fit({"max_steps": 130}, k, latecomer=latecomer, **more[k]), 3
         )

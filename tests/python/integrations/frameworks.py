@@ -18,6 +18,7 @@ import torch.distributed as dist
 from ranks.groups import GroupsTest
 from meshes import PATIENT, SECONDS_MAX, on_each_wait
 
+from weightmesh import Mesh
 from weightmesh._native.replica import Request
 from weightmesh._model_version import ModelVersion
 
@@ -165,6 +166,39 @@ class Latecomer:
 
     def _count_wait(self):
         self._waits.value += 1
+
+
+class LeadingLatecomer(Latecomer):
+    """A Latecomer with the best weights, which puts the others out of the run until they take them.
+
+    They ask for them only when their current step ends, and replica 2 could finish a toy training
+    alone before that. So until they are back, it takes a step only when both have had to wait.
+    """
+
+    def __init__(self, after):
+        super().__init__(after)
+        self._has_waited = [FORK.Event(), FORK.Event()]
+
+    def before_start(self, replica):
+        if replica == 2:
+            step = Mesh.step
+
+            def paced_step(mesh, loss):
+                self._wait_for_others(mesh)
+                return step(mesh, loss)
+
+            mock.patch.object(Mesh, "step", paced_step).start()  # until this fork ends
+        else:
+            on_each_wait(self._has_waited[replica].set).start()
+        super().before_start(replica)
+
+    def _wait_for_others(self, mesh):
+        for event in self._has_waited:
+            event.clear()
+        end = time.monotonic() + SECONDS_MAX
+        while mesh.replicas() < 3 and not all(event.is_set() for event in self._has_waited):
+            assert time.monotonic() < end, "the replicas 0 and 1 do not come back"
+            time.sleep(0.01)
 
 
 def signal_all():
