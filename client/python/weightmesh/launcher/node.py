@@ -32,6 +32,9 @@ from .repeats import RepeatFilter
 from .request import Request
 
 _STARTS_MAX = 5  # another launcher may take a port between its choice and the daemon's start
+# The daemon's errors for that. The other launcher may have released the port again by the time that
+# the daemon looks for the cause.
+_PORT_CONFLICT = re.compile("in use|the port is free now")
 _RESTART_PAUSE_SECONDS_MAX = 30.0  # the limit of the backoff; a longer life resets it
 # A new address must last this long before the daemon moves. Meanwhile the daemon saves the
 # addresses of its peers.
@@ -83,13 +86,13 @@ class Node:
         given = {each.partition("=")[0] for each in request.daemon_options}
         if not given & _OPTIONS_FOR_UCX and not Path("/dev/infiniband").exists():
             options = [*options, "--paths=stream"]  # closes UCX's port, which has no TLS
+        self._options = (*options, *request.daemon_options)
         self._make_daemon = functools.partial(Daemon, program, folder, log_path=request.log_file)
         failure = RuntimeError("no port is free")
         for attempt, port in enumerate(itertools.islice(ports, _STARTS_MAX)):
             # The status page is the other port that may have been in use, so a retry takes any.
-            page = try_port(LOOPBACK, PAGE_PORT) if attempt == 0 else 0
-            http = [] if "--http" in given else [f"--http={LOOPBACK}:{page}"]
-            self._options = (*http, *options, *request.daemon_options)
+            page_port = try_port(LOOPBACK, PAGE_PORT) if attempt == 0 else 0
+            self._page_port = None if "--http" in given else page_port  # None: the user's choice
             self._configure(hosts, port)
             # The offset up to which the log has been read. Skip what earlier launches have written.
             self._log_offset = self.daemon.log.stat().st_size if self.daemon.log.exists() else 0
@@ -98,7 +101,7 @@ class Node:
                 return
             except RuntimeError as error:
                 failure = error
-                if "in use" not in str(error):
+                if not _PORT_CONFLICT.search(str(error)):
                     break
         raise failure
 
@@ -109,8 +112,9 @@ class Node:
         public_port = given.port if given and given.port else port  # a NAT may map the port
         self.address = Address(hosts.advertised, public_port)
         self.inner_address = Address(hosts.inner, port)
+        http = [] if self._page_port is None else [f"--http={LOOPBACK}:{self._page_port}"]
         # --launched makes the daemon talk to us on its standard input.
-        options = "--launched", f"--advertise={self.address}", *self._options
+        options = "--launched", f"--advertise={self.address}", *http, *self._options
         self.daemon = self._make_daemon(*options, listen=str(Address(hosts.listen, port)))
 
     def _follow_address(self) -> None:
@@ -149,6 +153,9 @@ class Node:
     def _restart(self) -> None:
         """Starts the daemon again. If that fails, the next watch() sees one more death."""
         self._restart_at = None
+        if self._page_port and not try_port(LOOPBACK, self._page_port):  # another job has it now
+            self._page_port = 0
+            self._configure(self._hosts, self.inner_address.port)
         self._job.update(may_return=self._request.is_open)  # the job may be running without us
         try:
             self._start()
