@@ -8,6 +8,8 @@
 //
 // accept: the same for the data port, which UCX would close for good.
 //
+// Both also close the connections of users who may not call (daemon/runtime/port_guard.h).
+//
 // X509_verify_cert: the log must say why a caller's certificate is refused. gRPC does not.
 //
 // pthread_create: if a thread cannot start, gRPC hangs or aborts, and does not say why.
@@ -24,6 +26,7 @@
 #include <cerrno>
 
 #include "daemon/control/access/refused_callers.h"
+#include "daemon/runtime/port_guard.h"
 #include "daemon/runtime/surroundings/failure.h"
 #include "daemon/runtime/surroundings/shortage.h"
 
@@ -39,6 +42,18 @@ bool IsLocal(int socket) {
   socklen_t bytes = sizeof domain;
   getsockopt(socket, SOL_SOCKET, SO_DOMAIN, &domain, &bytes);
   return domain == AF_UNIX;
+}
+
+// As the system call, but skips the connections that may not stay. The listening sockets of gRPC
+// and UCX do not block, so this ends with EAGAIN.
+int AcceptGuarded(int socket, sockaddr* address, socklen_t* address_bytes, int flags,
+                  weightmesh::GuardedPort port) {
+  while (true) {
+    const auto accepted =
+        static_cast<int>(syscall(SYS_accept4, socket, address, address_bytes, flags));
+    if (accepted < 0 || IsLocal(socket) || weightmesh::MayStay(accepted, port)) return accepted;
+    close(accepted);
+  }
 }
 
 // Logs that other daemons cannot connect, once a minute at most.
@@ -75,8 +90,8 @@ extern "C" int pthread_create(pthread_t* thread, const pthread_attr_t* attribute
 }
 
 extern "C" int accept4(int socket, sockaddr* address, socklen_t* address_bytes, int flags) {
-  const auto accepted =
-      static_cast<int>(syscall(SYS_accept4, socket, address, address_bytes, flags));
+  const int accepted =
+      AcceptGuarded(socket, address, address_bytes, flags, weightmesh::GuardedPort::kControl);
   if (accepted >= 0) {
     if (!IsLocal(socket)) weightmesh::NoteAccepted(socket, accepted);
     return accepted;
@@ -90,7 +105,8 @@ extern "C" int accept4(int socket, sockaddr* address, socklen_t* address_bytes, 
 
 extern "C" int accept(int socket, sockaddr* address, socklen_t* address_bytes) {
   constexpr useconds_t kPauseMicroseconds = 1000;
-  const auto accepted = static_cast<int>(syscall(SYS_accept4, socket, address, address_bytes, 0));
+  const int accepted =
+      AcceptGuarded(socket, address, address_bytes, 0, weightmesh::GuardedPort::kData);
   if (accepted >= 0) return accepted;
   const int error = errno;
   if (IsShortage(error)) {

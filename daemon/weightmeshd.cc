@@ -33,6 +33,7 @@
 #include "daemon/runtime/log/log.h"
 #include "daemon/runtime/node.h"
 #include "daemon/runtime/notify.h"
+#include "daemon/runtime/port_guard.h"
 #include "daemon/runtime/remote_transport.h"
 #include "daemon/runtime/seed_resolver.h"
 #include "daemon/runtime/state/created_files.h"
@@ -198,9 +199,12 @@ void LogStart(const v1::DaemonConfig& config, NodeId node_id, const std::string&
 }
 
 // The certificate that `config` names; null if it names none.
-absl::StatusOr<std::shared_ptr<OwnCertificate>> OpenCertificate(const v1::DaemonConfig& config) {
+absl::StatusOr<std::shared_ptr<OwnCertificate>> OpenCertificate(const v1::DaemonConfig& config,
+                                                                NodeId node_id) {
   if (!config.has_tls()) return nullptr;
   const v1::TlsConfig& tls = config.tls();
+  if (!tls.token_file().empty())
+    return OwnCertificate::OfToken(tls.token_file(), node_id.ToString());
   auto own =
       OwnCertificate::Open({tls.certificate_file(), tls.private_key_file(), tls.authority_file()});
   if (!own.ok() || (*own)->Get()->identity.role == Role::kPeer) return own;
@@ -251,7 +255,8 @@ absl::Status Run(v1::DaemonConfig config, bool check, const Launch& launch, cons
   config.set_listen_address(own->listen);
   config.set_advertise_address(own->advertise);
   if (absl::Status allowed = CheckPlaintext(config); !allowed.ok()) return allowed;
-  const auto certificate = OpenCertificate(config);
+  if (absl::Status guarded = GuardPorts(config); !guarded.ok()) return guarded;
+  const auto certificate = OpenCertificate(config, (*state)->node_id());
   if (!certificate.ok()) return certificate.status();
   Notifier notifier(Environment("NOTIFY_SOCKET"));
   NodeOptions options;

@@ -13,7 +13,6 @@ add_library(weightmesh_ctl STATIC
   render_schedule.cc
   render_sites.cc
   render_stats.cc
-  secret_authority.cc
   steer.cc
   table.cc
   trace.cc

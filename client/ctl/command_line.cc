@@ -30,6 +30,11 @@ void AddTlsOptions(CLI::App* app, CommandLine* line, Raw* raw) {
                   "private_key.pem and authority.pem")
       ->type_name("FOLDER")
       ->envname("WEIGHTMESH_TLS");
+  app->add_option("--token-file", line->token_file,
+                  "Instead of --tls, for a daemon whose certificate comes from a token: the file "
+                  "with that token")
+      ->type_name("FILE")
+      ->envname("WEIGHTMESH_TOKEN_FILE");
   app->add_option("--certificate", line->tls.certificate, "Your certificate, if it is elsewhere")
       ->type_name("FILE")
       ->envname("WEIGHTMESH_CERTIFICATE");

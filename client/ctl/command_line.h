@@ -34,7 +34,8 @@ enum class Command {
 struct CommandLine {
   Command command = Command::kTopology;
   std::string daemon;  // "host:port"
-  TlsFiles tls;        // empty: plaintext
+  TlsFiles tls;        // empty: a certificate from token_file, or else plaintext
+  std::string token_file;
   bool json = false;
   absl::Duration timeout;  // of one call
   bool watch = false;

@@ -331,7 +331,9 @@ v1::Check Certificate(const v1::Machine& machine) {
 
 v1::Check Ucx(const v1::Examination& found) {
   if (found.ucx_version().empty())
-    return Untested("UCX", "not in use (transport.kind, transport.paths)");
+    return Untested(
+        "UCX",
+        "not in use: with TLS it needs --trusted-fabric, and transport.paths can exclude it");
   std::vector<std::string> lanes;
   for (const v1::NetworkDevice& device : found.machine().devices()) {
     lanes.push_back(absl::StrCat(device.transport(), "/", device.name()));

@@ -101,7 +101,10 @@ absl::StatusOr<std::string> Look(const CommandLine& line, MeshClient* client) {
       // The first call makes the daemon renew what it knows of the others.
       if (!line.watch && !line.json && client->GetProgress(request).ok())
         absl::SleepFor(absl::Seconds(1));
-      return Show(line, client->GetProgress(request), RenderProgress);
+      return Show(line, client->GetProgress(request), [client](const v1::Progress& progress) {
+        return RenderProgress(progress) +
+               RenderUnusedRdma(client->ListLinks().value_or(v1::LinkList()));
+      });
     }
     case Command::kTopology: {
       v1::GetTopologyRequest request;

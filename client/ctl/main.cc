@@ -22,6 +22,7 @@
 #include "daemon/control/base/json.h"
 #include "daemon/control/channel/grpc_log.h"
 #include "daemon/control/tls/tls_files.h"
+#include "daemon/control/tls/token.h"
 
 namespace weightmesh::ctl {
 namespace {
@@ -69,8 +70,10 @@ int Run(const CommandLine& line) {
   // Before gRPC starts threads.
   if (line.watch || line.command == Command::kTrace) interrupt.emplace();
   std::shared_ptr<const TlsMaterial> tls;
-  if (!line.tls.empty()) {
-    absl::StatusOr<TlsMaterial> read = ReadTlsFiles(line.tls, absl::Now());
+  if (!line.tls.empty() || !line.token_file.empty()) {
+    absl::StatusOr<TlsMaterial> read =
+        line.tls.empty() ? CertificateOfToken(line.token_file, Role::kOperator, "weightmeshctl")
+                         : ReadTlsFiles(line.tls, absl::Now());
     if (!read.ok()) {
       PrintError(read.status());
       return kUsageError;

@@ -2,6 +2,7 @@
 #include "client/ctl/mesh_client.h"
 
 #include <grpcpp/grpcpp.h>
+#include <unistd.h>
 
 #include <algorithm>
 #include <chrono>
@@ -11,6 +12,7 @@
 #include "absl/strings/match.h"
 #include "absl/strings/str_cat.h"
 #include "daemon/control/base/address.h"
+#include "daemon/control/base/socket_owners.h"
 #include "daemon/control/channel/channel.h"
 #include "daemon/control/channel/connection_failure.h"
 #include "daemon/control/tls/handshake.h"
@@ -128,11 +130,20 @@ class MeshClient::Impl {
   }
 
  private:
-  // Why no connection comes about, as far as certificates are the cause; else an empty string.
+  // Why no connection comes about, as far as certificates or this user are the cause; else an empty
+  // string.
   std::string HandshakeFaultOf() const {
     if (channel_->GetState(false) == GRPC_CHANNEL_READY) return "";
-    return TryHandshake(*ParseHostPort(address_), tls_.get(), std::min(timeout_, kHandshakeLimit))
-        .text;
+    HostPort address = *ParseHostPort(address_);
+    const HandshakeResult result =
+        TryHandshake(address, tls_.get(), std::min(timeout_, kHandshakeLimit));
+    if (!result.is_closed || !IsLoopbackHost(address.host)) return result.text;
+    if (!IsNumericHost(address.host)) address.host = "127.0.0.1";
+    const absl::StatusOr<uid_t> owner = SocketOwners().OfListener(address);
+    if (!owner.ok() || *owner == geteuid() || geteuid() == 0) return result.text;
+    return absl::StrCat("refuses user ", geteuid(),
+                        ". Without certificates it answers only its own user ", *owner,
+                        ", root and the members of its attach_group; use sudo, or join that group");
   }
 
   absl::Status Explain(const grpc::Status& status) const {

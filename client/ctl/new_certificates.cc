@@ -15,9 +15,9 @@
 
 #include "absl/status/status.h"
 #include "absl/strings/str_cat.h"
-#include "client/ctl/secret_authority.h"
 #include "daemon/control/tls/new_certificates.h"
 #include "daemon/control/tls/tls_files.h"
+#include "daemon/control/tls/token.h"
 
 namespace weightmesh::ctl {
 namespace {
@@ -26,8 +26,6 @@ constexpr absl::Duration kDay = absl::Hours(24);
 constexpr absl::Duration kAuthorityLife = absl::Hours(24 * 3650);
 // Certificates are valid at once on machines whose clock is late.
 constexpr absl::Duration kClocksDiffer = kDay;
-// From 1970 to the end of 9999, which RFC 5280 names for a certificate without an end.
-constexpr ValidTime kAnyDate{absl::UnixEpoch(), absl::FromUnixSeconds(253402300799)};
 constexpr mode_t kPrivate = 0600;
 constexpr mode_t kPublic = 0644;
 
@@ -139,7 +137,7 @@ absl::StatusOr<std::string> MakeCertificates(const NewCertificates& wanted, absl
   std::string report;
   const absl::StatusOr<Authority> authority =
       wanted.secret_file.empty() ? LoadOrMakeAuthority(wanted.folder + "/authority", now, &report)
-                                 : AuthorityOfSecret(wanted.secret_file, valid_for(kAuthorityLife));
+                                 : AuthorityOfToken(wanted.secret_file, valid_for(kAuthorityLife));
   if (!authority.ok()) return authority.status();
   for (const Identity& identity : identities) {
     const absl::Status made =

@@ -6,6 +6,7 @@
 
 #include "absl/status/statusor.h"
 #include "absl/time/time.h"
+#include "daemon/control/tls/identity.h"
 
 namespace weightmesh::ctl {
 
@@ -14,7 +15,7 @@ struct NewCertificates {
   std::vector<std::string> peers;
   std::vector<std::string> operators;
   std::vector<std::string> viewers;
-  std::string domain = "weightmesh";
+  std::string domain = kDomainDefault;
   int days = 365;
   std::string secret_file;  // if not empty, the authority is that of this secret, and is not stored
   bool any_date = false;    // with a secret: instead of `days`

@@ -110,6 +110,11 @@ std::string RenderTopology(const v1::Topology& topology) {
                       RenderSites(topology));
 }
 
+std::string RenderUnusedRdma(const v1::LinkList& links) {
+  const std::string& advice = links.unused_rdma();
+  return advice.empty() ? "" : absl::StrCat("\n", CleanText(advice, advice.size()), "\n");
+}
+
 std::string RenderLinks(const v1::LinkList& links) {
   Table table({{"NODE"},
                {"ADDRESS"},
@@ -139,7 +144,7 @@ std::string RenderLinks(const v1::LinkList& links) {
                   absl::StrCat(link.failures()),
                   absl::StrCat(link.frames_refused() + link.requests_refused()), link.reason()});
   }
-  std::string text = table.ToText();
+  std::string text = table.ToText() + RenderUnusedRdma(links);
   if (links.control_calls() != 0) {
     absl::StrAppend(&text, "\ncontrol traffic: ", links.control_calls(), " calls, ",
                     FormatBytes(static_cast<double>(links.control_bytes_received())), " received, ",

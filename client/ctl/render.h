@@ -25,6 +25,8 @@ std::string RenderOwners(const v1::Stats& stats);
 // The end of RenderTopology; empty if no replica names a site.
 std::string RenderSites(const v1::Topology& topology);
 std::string RenderLinks(const v1::LinkList& links);
+// A paragraph on the option that RDMA lacks here, or an empty string.
+std::string RenderUnusedRdma(const v1::LinkList& links);
 std::string RenderRuns(const v1::RunList& runs);
 std::string RenderEvents(const v1::EventList& events);
 // One event as a line, with its local time.

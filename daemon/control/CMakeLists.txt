@@ -4,6 +4,7 @@
 add_library(weightmesh_channel STATIC
   base/address.cc
   base/json.cc
+  base/socket_owners.cc
   channel/channel.cc
   channel/grpc_log.cc
   channel/proxy.cc
@@ -14,6 +15,7 @@ add_library(weightmesh_channel STATIC
   tls/new_certificates.cc
   tls/own_certificate.cc
   tls/tls_files.cc
+  tls/token.cc
 )
 target_link_libraries(weightmesh_channel
   PUBLIC absl::status absl::statusor absl::strings absl::time OpenSSL::SSL OpenSSL::Crypto

@@ -83,11 +83,13 @@ add_library(weightmesh_runtime STATIC
   state/state.cc
   http_server.cc
   launcher_link.cc
+  local_users.cc
   node.cc
   node_service.cc
   notify.cc
   part_options.cc
   peer_calls.cc
+  port_guard.cc
   remote_transport.cc
   seed_resolver.cc
   tls_watch.cc

@@ -16,8 +16,9 @@ namespace weightmesh {
 // wanted, or because the default port is in use. Only an address that was asked for must be free.
 absl::StatusOr<std::unique_ptr<HttpPort>> ListenForHttp(const v1::DaemonConfig& config);
 
-// Answers clients of `port`. `source` and `curves` must outlive the port.
-void ServeSite(MeshSource* source, CurveRecorder* curves, const std::string& version,
-               HttpPort* port);
+// Answers clients of `port`, and shows the mesh to those whom `config` allows. `source` and
+// `curves` must outlive the port. NotFound: a group of the configuration does not exist.
+absl::Status ServeSite(const v1::DaemonConfig& config, MeshSource* source, CurveRecorder* curves,
+                       const std::string& version, HttpPort* port);
 
 }  // namespace weightmesh

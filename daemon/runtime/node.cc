@@ -206,7 +206,9 @@ absl::Status Node::Impl::Open() {
                                            certificate_);
   if (http_ != nullptr) {
     curves_ = std::make_unique<CurveRecorder>(service_.get());
-    ServeSite(service_.get(), curves_.get(), self_.version, http_.get());
+    absl::Status served =
+        ServeSite(config_, service_.get(), curves_.get(), self_.version, http_.get());
+    if (!served.ok()) return served;
   }
   if (certificate_ != nullptr) gatekeeper_ = std::make_shared<Gatekeeper>(certificate_);
   ServerOptions server_options = ServerOptionsOf(config_.limits(), gatekeeper_);

@@ -130,6 +130,7 @@ void NodeService::Links(Done<LinksReport> done) {
     LinksReport report{
         loop_->core().Links(), data_plane_->Paths(), data_plane_->frames_refused(), {},
         control.calls,         control.bytes_sent,   control.bytes_received};
+    report.unused_rdma = data_plane_->unused_rdma();
     for (const ReplicaStatsSnapshot& replica : loop_->core().Stats("")) {
       Trainers::SnapshotPlace place = trainers_->SnapshotsOf(replica.attach);
       if (place.memory.empty()) continue;

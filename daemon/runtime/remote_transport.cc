@@ -2,10 +2,10 @@
 #include "daemon/runtime/remote_transport.h"
 
 #include <spdlog/spdlog.h>
-#include <unistd.h>
 
 #include <string>
 #include <utility>
+#include <vector>
 
 #include "absl/algorithm/container.h"
 #include "absl/strings/str_cat.h"
@@ -13,6 +13,7 @@
 #include "absl/strings/str_split.h"
 #include "daemon/control/base/message_limits.h"
 #include "daemon/transport/loopback.h"
+#include "daemon/transport/ucx/network_device.h"
 #include "daemon/transport/ucx/ucx_transport.h"
 
 namespace weightmesh {
@@ -34,20 +35,39 @@ UcxOptions UcxOptionsOf(const v1::DaemonConfig& config, const std::string& data_
   return options;
 }
 
+bool IsListed(const v1::TransportConfig& transport, DataPath path) {
+  return transport.paths().empty() || absl::c_linear_search(transport.paths(), PathName(path));
+}
+
+// With a certificate, weights stay encrypted unless the user has allowed this path.
+bool IsExcludedByTls(const v1::DaemonConfig& config, DataPath path) {
+  const v1::TransportConfig& transport = config.transport();
+  if (!config.has_tls() || path == DataPath::kStream) return false;
+  return !transport.insecure_tcp_weights() &&
+         !(path == DataPath::kRdma && transport.trusted_fabric());
+}
+
 // Why the configuration excludes a path; empty: it does not.
 std::string WhyExcluded(const v1::DaemonConfig& config, DataPath path) {
+  if (!IsListed(config.transport(), path)) return "transport.paths (--paths) leaves it out";
+  if (!IsExcludedByTls(config, path)) return "";
+  if (config.transport().require_encryption()) return "it is not encrypted (--require-encryption)";
+  if (path == DataPath::kTcp) return "it is not encrypted (--insecure-tcp-weights allows that)";
+  if (RdmaPorts().empty()) return "no RDMA device on this host";
+  return "it is not encrypted (--trusted-fabric allows that)";
+}
+
+// As LinkList.unused_rdma. A user who has ruled RDMA out needs no advice.
+std::string DescribeUnusedRdma(const v1::DaemonConfig& config) {
   const v1::TransportConfig& transport = config.transport();
-  if (!transport.paths().empty() && !absl::c_linear_search(transport.paths(), PathName(path))) {
-    // `weightmesh run` passes --paths itself on such a machine, so that is not the user's cause.
-    if (path == DataPath::kRdma && access("/dev/infiniband", F_OK) != 0) {
-      return "there is no /dev/infiniband, and transport.paths (--paths) leaves it out";
-    }
-    return "transport.paths (--paths) leaves it out";
+  const std::vector<std::string> ports = RdmaPorts();
+  if (ports.empty() || !IsExcludedByTls(config, DataPath::kRdma) ||
+      !IsListed(transport, DataPath::kRdma) || transport.require_encryption()) {
+    return "";
   }
-  if (transport.require_encryption() && path != DataPath::kStream) {
-    return "it is not encrypted (--require-encryption)";
-  }
-  return "";
+  return absl::StrCat("RDMA (", absl::StrJoin(ports, ", "),
+                      ") is not used, because it is not encrypted. If you trust everybody on its "
+                      "network, pass --trusted-fabric on all machines");
 }
 
 // Where the two transports differ in a setting, that of the second gets a name of its own.
@@ -120,7 +140,7 @@ absl::StatusOr<RemotePaths> MakeRemotePaths(const v1::DaemonConfig& config,
   RemotePaths remote;
   remote.kind = transport.kind();
   remote.offers_choice = !transport.has_faults();
-  remote.requires_encryption = transport.require_encryption();
+  remote.unused_rdma = DescribeUnusedRdma(config);
   for (const DataPath path : kDataPaths) {
     const bool is_faultless = transport.has_faults() && path != DataPath::kTcp;
     remote.paths[path].offer.problem =
@@ -128,10 +148,6 @@ absl::StatusOr<RemotePaths> MakeRemotePaths(const v1::DaemonConfig& config,
   }
   if (absl::Status opened = OpenUcxPaths(UcxOptionsOf(config, data_ip), &remote); !opened.ok()) {
     return opened;
-  }
-  PathOffer& tcp = remote.paths[DataPath::kTcp].offer;
-  if (config.has_tls() && !transport.insecure_tcp_weights() && tcp.problem.empty()) {
-    tcp = {"it is not encrypted (--insecure-tcp-weights allows that)"};
   }
   ByPath<std::string> problems;
   for (const DataPath path : kDataPaths) problems[path] = remote.paths[path].offer.problem;

@@ -1,35 +1,22 @@
 // Waits for the client by poll, and never longer than a phase may last.
 #include "daemon/web/client_stream.h"
 
-#include <netdb.h>
 #include <poll.h>
 #include <sys/socket.h>
 
 #include <algorithm>
 #include <cerrno>
-#include <cstdlib>
 #include <cstring>
 #include <utility>
+
+#include "daemon/control/base/address.h"
 
 namespace weightmesh {
 namespace {
 
-// getsockname or getpeername.
-using NameOf = int (*)(int, sockaddr*, socklen_t*);
-
-void GetAddress(int socket, NameOf name_of, std::string* ip, int* port) {
-  sockaddr_storage address{};
-  socklen_t bytes = sizeof address;
-  char host[NI_MAXHOST];
-  char service[NI_MAXSERV];
-  auto* const any = reinterpret_cast<sockaddr*>(&address);
-  if (name_of(socket, any, &bytes) != 0 ||
-      getnameinfo(any, bytes, host, sizeof host, service, sizeof service,
-                  NI_NUMERICHOST | NI_NUMERICSERV) != 0) {
-    return;
-  }
-  *ip = host;
-  *port = std::atoi(service);
+void Assign(HostPort end, std::string* ip, int* port) {
+  *ip = std::move(end.host);
+  *port = end.port;
 }
 
 }  // namespace
@@ -93,11 +80,11 @@ ssize_t ClientStream::write(const char* from, size_t size) {
 }
 
 void ClientStream::get_remote_ip_and_port(std::string& ip, int& port) const {
-  GetAddress(socket_.get(), ::getpeername, &ip, &port);
+  Assign(OtherEndOf(socket_.get()), &ip, &port);
 }
 
 void ClientStream::get_local_ip_and_port(std::string& ip, int& port) const {
-  GetAddress(socket_.get(), ::getsockname, &ip, &port);
+  Assign(OwnEndOf(socket_.get()), &ip, &port);
 }
 
 }  // namespace weightmesh

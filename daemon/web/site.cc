@@ -79,7 +79,7 @@ void Site::Answer(const httplib::Request& request, httplib::Response* answer) co
   answer->set_header("Cache-Control", "no-store");
   const absl::Status allowed = CheckRequest(request);
   const absl::StatusOr<Content> content =
-      allowed.ok() ? Find(request.path, request.params) : absl::StatusOr<Content>(allowed);
+      allowed.ok() ? Find(request) : absl::StatusOr<Content>(allowed);
   if (content.ok()) {
     answer->status = 200;
     answer->set_content(content->text, content->type);
@@ -89,15 +89,19 @@ void Site::Answer(const httplib::Request& request, httplib::Response* answer) co
   }
 }
 
-absl::StatusOr<Site::Content> Site::Find(const std::string& path,
-                                         const Parameters& parameters) const {
+absl::StatusOr<Site::Content> Site::Find(const httplib::Request& request) const {
+  const std::string& path = request.path;
   if (path == "/livez") return Live();
   if (path == "/readyz") return Ready();
+  const absl::Status may_read =
+      check_reader_({request.remote_addr, static_cast<uint16_t>(request.remote_port)},
+                    {request.local_addr, static_cast<uint16_t>(request.local_port)});
+  if (!may_read.ok()) return may_read;
   if (path == "/metrics") return ShowMetrics();
   absl::string_view name = path;
   if (absl::ConsumePrefix(&name, "/api/")) {
     absl::StatusOr<std::string> json =
-        name == "curves" ? curves_->Json() : AnswerApi(name, parameters, source_);
+        name == "curves" ? curves_->Json() : AnswerApi(name, request.params, source_);
     if (!json.ok()) return json.status();
     return Content{"application/json", *std::move(json)};
   }

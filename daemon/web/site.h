@@ -5,12 +5,17 @@
 //   /metrics   for Prometheus
 //   /api/...   JSON for programs (api.h, curve_recorder.h)
 //   /          the page for people
+//
+// The first two say nothing about a job, and answer everybody. The others need a ReaderCheck.
 #pragma once
 
+#include <functional>
 #include <string>
+#include <utility>
 
 #include "absl/strings/string_view.h"
 #include "absl/types/span.h"
+#include "daemon/control/base/address.h"
 #include "daemon/control/mesh/mesh_source.h"
 #include "daemon/web/api.h"
 #include "daemon/web/curve_recorder.h"
@@ -27,10 +32,18 @@ namespace weightmesh {
 // at the same time. Methods wait for the core, but at most for some seconds.
 class Site {
  public:
+  // Whether the client at `reader`, which has connected to `own`, may see the mesh. The error is
+  // its answer otherwise.
+  using ReaderCheck = std::function<absl::Status(const HostPort& reader, const HostPort& own)>;
+
   // `source` and `curves` must outlive the site. `version`: weightmeshd --version.
   Site(MeshSource* source, CurveRecorder* curves, std::string version,
-       absl::Span<const PageFile> page)
-      : source_(source), curves_(curves), version_(std::move(version)), page_(page) {}
+       absl::Span<const PageFile> page, ReaderCheck check_reader)
+      : source_(source),
+        curves_(curves),
+        version_(std::move(version)),
+        page_(page),
+        check_reader_(std::move(check_reader)) {}
 
   // Fills in the answer, errors included.
   void Answer(const httplib::Request& request, httplib::Response* answer) const;
@@ -41,7 +54,7 @@ class Site {
     std::string text;
   };
 
-  absl::StatusOr<Content> Find(const std::string& path, const Parameters& parameters) const;
+  absl::StatusOr<Content> Find(const httplib::Request& request) const;
   absl::StatusOr<Content> Live() const;
   absl::StatusOr<Content> Ready() const;
   absl::StatusOr<Content> ShowMetrics() const;
@@ -50,6 +63,7 @@ class Site {
   CurveRecorder* const curves_;
   const std::string version_;
   const absl::Span<const PageFile> page_;
+  const ReaderCheck check_reader_;
 };
 
 }  // namespace weightmesh

@@ -92,16 +92,14 @@ TEST(ConfigPrint, NamesDerivedTimesInWhatCanBeReadBack) {
   EXPECT_TRUE(ParseConfig("printed.textproto", ToTextproto(config) + derived).ok());
 }
 
-TEST(ConfigHttp, BeyondLoopbackMustBeAskedForInWords) {
+TEST(ConfigHttp, AnyAddressIsValidSinceEachRequestIsJudged) {
   v1::DaemonConfig config = ApplyDefaults({});
   EXPECT_FALSE(config.has_http_address()) << "so that a taken default port is no error";
   EXPECT_THAT(DerivedAsComments(config), HasSubstr("127.0.0.1:7475"));
-  for (const char* address : {"", "127.0.0.1:80", "localhost:80", "[::1]:0"}) {
+  for (const char* address : {"", "127.0.0.1:80", "localhost:80", "[::1]:0", "0.0.0.0:7475"}) {
     config.set_http_address(address);
     EXPECT_TRUE(ValidateConfig(config).ok()) << address;
   }
-  config.set_http_address("0.0.0.0:7475");
-  EXPECT_FALSE(ValidateConfig(config).ok());
   config.set_insecure_http(true);
   EXPECT_TRUE(ValidateConfig(config).ok());
 }
@@ -129,9 +127,6 @@ INSTANTIATE_TEST_SUITE_P(
     ::testing::Values(
         BadConfig{
             "Http", [](auto* c) { c->set_http_address("7475"); }, {"http_address", "host:port"}},
-        BadConfig{"HttpOpen",
-                  [](auto* c) { c->set_http_address("myhost:7475"); },
-                  {"http_address", "myhost:7475", "insecure_http: true"}},
         BadConfig{"HttpOpenWithoutAddress",
                   [](auto* c) { c->set_insecure_http(true); },
                   {"insecure_http", "http_address", "0.0.0.0:7475"}},
@@ -189,6 +184,19 @@ INSTANTIATE_TEST_SUITE_P(
         BadConfig{"EncryptionWithoutCertificate",
                   [](auto* c) { c->mutable_transport()->set_require_encryption(true); },
                   {"transport.require_encryption", "no certificate", "--tls"}},
+        BadConfig{"EncryptionAndRdma",
+                  [](auto* c) {
+                    c->mutable_tls()->set_token_file("/t");
+                    c->mutable_transport()->set_require_encryption(true);
+                    c->mutable_transport()->set_trusted_fabric(true);
+                  },
+                  {"transport.trusted_fabric", "require_encryption", "remove one"}},
+        BadConfig{"TokenAndCertificate",
+                  [](auto* c) {
+                    c->mutable_tls()->set_token_file("/t");
+                    c->mutable_tls()->set_certificate_file("/c");
+                  },
+                  {"tls.token_file", "tls.certificate_file", "either"}},
         BadConfig{"Relay",
                   [](auto* c) { c->mutable_limits()->set_relay_mbit_max(1'000'001); },
                   {"limits.relay_mbit_max", "1000001", "0 to 1000000"}},

@@ -17,13 +17,13 @@ endif()
 
 weightmesh_tests(control
   CI address bad_input convert_job convert_letter convert_mesh convert_peer convert_steering event_log grpc_log peer_client server
-        services watch watch_feed watch_limits watched_state
+        services socket_owners watch watch_feed watch_limits watched_state
   LIBRARIES weightmesh_fake_mesh)
 weightmesh_tests(control_stream SOURCES pipe_message_test.cc stream_test.cc
   LIBRARIES weightmesh_conformance weightmesh_fake_mesh)
 
 # Not under ThreadSanitizer: it cannot see how OpenSSL, which is not built for it, orders its threads.
 if(NOT WEIGHTMESH_SANITIZER STREQUAL "thread")
-  weightmesh_tests(control_tls CI tls tls_access LIBRARIES weightmesh_fake_mesh)
+  weightmesh_tests(control_tls CI tls tls_access token LIBRARIES weightmesh_fake_mesh)
   weightmesh_tests(control_stream_tls SOURCES stream_tls_test.cc LIBRARIES weightmesh_conformance weightmesh_fake_mesh)
 endif()

@@ -108,7 +108,7 @@ for file in daemon/transport/*.h daemon/transport/*.cc; do
   forbid "$file" "$file" '(<uc[pst]/|"daemon/transport/ucx/)' "UCX stays inside daemon/transport/ucx"
 done
 
-allow "daemon/control" daemon/control -- "$standard" '<[a-z_]+\.h>' '<(arpa|netinet|sys)/[a-z_]+\.h>' \
+allow "daemon/control" daemon/control -- "$standard" '<[a-z_]+\.h>' '<(arpa|linux|netinet|sys)/[a-z_]+\.h>' \
   '<(grpc|grpcpp|google/protobuf|openssl)/[a-z_0-9/]+\.h>' '"absl/[a-z_/]+\.h"' "$core" \
   '"daemon/control/([a-z]+/)?[a-z_0-9]+\.h"' \
   '"daemon/transport/(transport|stream/pipe|stream/kernel_keepalive)\.h"' '"proto/weightmesh/v1/[a-z_]+(\.grpc)?\.pb\.h"' "$contract"

@@ -8,10 +8,10 @@ diagnosis.
 
 from __future__ import annotations
 
-import subprocess
+import re
 
 from machines import Process, wait_for
-from scenario import BIN, MIB, NEW, OLD, SEGMENTS, Daemon, Scenario, pinned_bytes
+from scenario import MIB, NEW, OLD, SEGMENTS, Daemon, Scenario, pinned_bytes
 
 SEGMENT_KIB = 256
 BY_RDMA = r"rc_verbs +rxe0:1"
@@ -49,16 +49,31 @@ class DaemonTest(Scenario):
             wait_for(lambda d=daemon, p=pinned: pinned_bytes(d) <= p - 3 * MIB, "unpinned memory")
         self.stop(daemons)
 
-    def test_rdma_is_taken_with_certificates_too(self) -> None:
-        daemons: list[Daemon] = []
-        folder = self.machines[0].folder.parent / "tls"
-        names = ["--peer", "0", "--peer", "1"]
-        subprocess.check_output([BIN / "weightmeshctl", "certificates", "new", folder, *names])
-        for number, machine in enumerate(self.machines):
-            (folder / f"peer/{number}").rename(machine.folder / "tls")
-            daemons.append(self.daemon(machine, next(iter(daemons), None), "--tls /mnt/tls"))
-            daemons[-1].ctl_options += " --tls /mnt/tls"
+    def mesh_with_certificates(self, options: str = "") -> list[Daemon]:
+        for machine in self.machines:
+            (machine.folder / "token").write_text("5a" * 32)
+        daemons = self.mesh(f"--token-file /mnt/token {options}")
+        for daemon in daemons:
+            daemon.ctl_options += " --token-file /mnt/token"
+        return daemons
+
+    def test_with_certificates_rdma_stays_unused_and_its_option_is_named(self) -> None:
+        daemons = self.mesh_with_certificates()
+        self.average(self.train(daemons, SEGMENT_KIB))
+        self.assertEqual({kind for kind in self.cable.bytes if kind != "other"}, {"tcp"})
+        daemons[0].wait_for_ctl("links", r"stream +direct +yes[^\n]*--trusted-fabric")
+        daemons[0].wait_for_ctl("status", r"RDMA \(rxe0:1\) is not used.*--trusted-fabric")
+        self.assertEqual(self.open_ports(daemons[0]), [daemons[0].address])
+
+    def test_a_trusted_fabric_carries_the_weights_and_opens_no_tcp_port(self) -> None:
+        daemons = self.mesh_with_certificates("--trusted-fabric")
         self.average_by_rdma(daemons)
+        self.assertNotIn("--trusted-fabric", daemons[0].wait_for_ctl("status", "run"))
+        self.assertEqual(self.open_ports(daemons[0]), [daemons[0].address])
+
+    def open_ports(self, daemon: Daemon) -> list[str]:
+        rows = daemon.machine.run("ss --no-header --listening --tcp --numeric").splitlines()
+        return [re.sub(r"\[::ffff:(.*)\]", r"\1", row.split()[3]) for row in rows]
 
     def test_the_device_is_found_below_a_vlan(self) -> None:
         for machine in self.machines:

@@ -90,7 +90,7 @@ class Daemon(Process):
             f"{environment(ucx)} exec {limit if locked_kib else ''} {BIN}/weightmeshd "
             f"--listen {self.address} --state-directory /run/state{number} --http none "
             f"--attach-socket {self.socket} --detection-target-ms 60000 {options} "
-            f"{'' if '--tls' in options else '--insecure-plaintext'} "
+            f"{'' if '--token-file' in options else '--insecure-plaintext'} "
             f"{f'--seed {seed.address}' if seed else ''}",
         )
 

@@ -25,7 +25,8 @@ class SiteFixture : public ::testing::Test {
     port_ = *std::move(port);
     curves_.emplace(source());
     const auto handler = [this](const httplib::Request& request, httplib::Response* answer) {
-      Site(source(), &*curves_, "1.2.3", page_).Answer(request, answer);
+      const auto check_reader = [this](const HostPort&, const HostPort&) { return may_read_; };
+      Site(source(), &*curves_, "1.2.3", page_, check_reader).Answer(request, answer);
     };
     port_->Serve(handler, /*request_time_max=*/std::chrono::hours(1));
   }
@@ -45,6 +46,7 @@ class SiteFixture : public ::testing::Test {
   }
 
   FakeMeshSource source_;
+  absl::Status may_read_;  // set it before the first request
   const std::vector<PageFile> page_ = {{"index.html", "text/html; charset=utf-8", "<p>mesh"},
                                        {"mesh.js", "text/javascript; charset=utf-8", "let a;"}};
   std::optional<CurveRecorder> curves_;

@@ -30,6 +30,16 @@ TEST_F(SiteTest, HealthFollowsTheCore) {
   EXPECT_EQ(Get("/metrics").status, 200);
 }
 
+TEST_F(SiteTest, ARefusedReaderGetsOnlyTheHealth) {
+  may_read_ = absl::PermissionDeniedError("not for you");
+  EXPECT_EQ(Get("/livez").status, 200);
+  EXPECT_EQ(Get("/readyz").status, 200);
+  for (const char* path : {"/", "/mesh.js", "/metrics", "/api/curves", "/livez/../api/runs"}) {
+    EXPECT_EQ(Get(path).status, 403) << path;
+    EXPECT_EQ(Get(path).body, "not for you\n") << path;
+  }
+}
+
 TEST_F(SiteTest, ApiIsTheJsonOfWeightmeshctl) {
   const httplib::Response stats = Get("/api/stats?segments=1");
   EXPECT_EQ(stats.status, 200);

@@ -19,7 +19,8 @@ absl::Status CheckPlaintext(const v1::DaemonConfig& config) {
   return absl::InvalidArgumentError(absl::StrCat(
       "DaemonConfig.listen_address is \"", config.listen_address(),
       "\", which other machines can reach, but control traffic is neither encrypted nor "
-      "authenticated; give the daemon a certificate (tls), set insecure_plaintext: true if the "
+      "authenticated; give the daemon a certificate or a token (tls), set insecure_plaintext: true "
+      "if the "
       "network is trusted, or listen on 127.0.0.1"));
 }
 

@@ -11,6 +11,7 @@
 #include "absl/strings/match.h"
 #include "absl/strings/numbers.h"
 #include "absl/strings/str_cat.h"
+#include "absl/strings/strip.h"
 
 namespace weightmesh {
 namespace {
@@ -26,6 +27,14 @@ bool IsHostCharacter(char c) { return absl::ascii_isalnum(c) || c == '.' || c ==
 bool IsV6(const std::string& host) {
   in6_addr parsed;
   return inet_pton(AF_INET6, host.substr(0, host.find('%')).c_str(), &parsed) == 1;
+}
+
+// `get_name` is getsockname or getpeername.
+HostPort EndOfSocket(int socket, int (*get_name)(int, sockaddr*, socklen_t*)) {
+  sockaddr_storage storage{};
+  socklen_t size = sizeof storage;
+  auto* const address = reinterpret_cast<sockaddr*>(&storage);
+  return get_name(socket, address, &size) == 0 ? HostPortOf(address, size) : HostPort{};
 }
 
 }  // namespace
@@ -73,6 +82,22 @@ absl::StatusOr<AddressList> ResolveAddress(const HostPort& address, int flags) {
   if (error == 0) return AddressList(found, freeaddrinfo);
   return absl::UnavailableError(error == EAI_SYSTEM ? strerror(errno) : gai_strerror(error));
 }
+
+HostPort HostPortOf(const sockaddr* address, socklen_t size) {
+  char host[NI_MAXHOST];
+  char service[NI_MAXSERV];
+  uint32_t port = 0;
+  if (getnameinfo(address, size, host, sizeof host, service, sizeof service,
+                  NI_NUMERICHOST | NI_NUMERICSERV) != 0 ||
+      !absl::SimpleAtoi(service, &port)) {
+    return {};
+  }
+  const absl::string_view mapped_prefix = absl::StrContains(host, '.') ? "::ffff:" : "";
+  return {std::string(absl::StripPrefix(host, mapped_prefix)), static_cast<uint16_t>(port)};
+}
+
+HostPort OwnEndOf(int socket) { return EndOfSocket(socket, getsockname); }
+HostPort OtherEndOf(int socket) { return EndOfSocket(socket, getpeername); }
 
 bool IsNumericHost(absl::string_view host) {
   const std::string text(host);

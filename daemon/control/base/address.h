@@ -2,6 +2,7 @@
 #pragma once
 
 #include <netdb.h>
+#include <sys/socket.h>
 
 #include <cstdint>
 #include <memory>
@@ -28,6 +29,13 @@ std::string FormatHostPort(const HostPort& address);
 // AI_NUMERICHOST it may block on a name server.
 using AddressList = std::unique_ptr<addrinfo, void (*)(addrinfo*)>;
 absl::StatusOr<AddressList> ResolveAddress(const HostPort& address, int flags = 0);
+
+// A socket's address, with an IPv4 host in its usual form even if the socket speaks IPv6. The host
+// is empty if the address is not one of IP.
+HostPort HostPortOf(const sockaddr* address, socklen_t size);
+// The same for the two ends of a connection. The host is empty if the socket has no such end.
+HostPort OwnEndOf(int socket);
+HostPort OtherEndOf(int socket);
 
 // Whether `host` is an IP address, not a name.
 bool IsNumericHost(absl::string_view host);

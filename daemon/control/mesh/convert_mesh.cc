@@ -196,6 +196,7 @@ v1::LinkList ToProto(const LinksReport& report) {
   proto.set_control_calls(report.control_calls);
   proto.set_control_bytes_sent(report.control_bytes_sent);
   proto.set_control_bytes_received(report.control_bytes_received);
+  proto.set_unused_rdma(report.unused_rdma);
   for (const LinkSnapshot& link : report.links) {
     v1::Link* row = proto.add_links();
     *row = LinkToProto(link);

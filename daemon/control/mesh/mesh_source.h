@@ -55,6 +55,7 @@ struct LinksReport {
   uint64_t control_calls = 0;
   uint64_t control_bytes_sent = 0;
   uint64_t control_bytes_received = 0;
+  std::string unused_rdma = {};
 };
 
 struct ConfigReport {

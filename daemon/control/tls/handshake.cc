@@ -149,7 +149,8 @@ HandshakeResult Judge(SSL* connection, const TlsMaterial* own) {
   if (own == nullptr) {
     return {
         HandshakeFault::kSpeaksTls,
-        "speaks TLS, and this side plaintext; give this side a certificate of the mesh (--tls)"};
+        "speaks TLS, and this side plaintext; give this side a certificate of the mesh (--tls), "
+        "or its token (--token-file)"};
   }
   if (const absl::Status good = CheckShown(connection, *own); !good.ok()) {
     return {HandshakeFault::kItsCertificate,

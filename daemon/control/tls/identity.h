@@ -8,6 +8,9 @@
 
 namespace weightmesh {
 
+// The trust domain of the certificates that weightmesh makes, unless the user names another.
+inline constexpr char kDomainDefault[] = "weightmesh";
+
 enum class Role {
   kPeer,      // a daemon of the mesh
   kOperator,  // may also drain daemons

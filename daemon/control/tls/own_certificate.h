@@ -23,6 +23,10 @@ class OwnCertificate {
 
   // Errors as for ReadTlsFiles.
   static absl::StatusOr<std::shared_ptr<OwnCertificate>> Open(TlsFiles files);
+  // The certificate of the peer `name`, derived from a token. Errors as for CertificateOfToken.
+  static absl::StatusOr<std::shared_ptr<OwnCertificate>> OfToken(const std::string& token_file,
+                                                                 const std::string& name);
+  // `first` is used until the files change.
   OwnCertificate(TlsFiles files, TlsMaterial first);
   OwnCertificate(const OwnCertificate&) = delete;
   OwnCertificate& operator=(const OwnCertificate&) = delete;
@@ -47,16 +51,20 @@ class OwnCertificate {
   };
   using Stamps = std::vector<Stamp>;
 
-  Stamps StampsNow() const;
+  using Read = std::function<absl::StatusOr<TlsMaterial>(absl::Time now)>;
+
+  OwnCertificate(std::vector<std::string> paths, Read read, TlsMaterial first);
+  static Stamps StampsOf(const std::vector<std::string>& paths);
   void TakeOver(const Stamps& stamps, absl::Time now, const Report& report);
   void WarnBeforeEnd(absl::Time now, const Report& report);
 
-  const TlsFiles files_;
+  const std::vector<std::string> paths_;  // the certificate or the token comes first
+  const Read read_;
   mutable Mutex mutex_;
   std::shared_ptr<const TlsMaterial> material_ ABSL_GUARDED_BY(mutex_);
 
   // Used by Refresh only.
-  Stamps used_;  // of the files in use; empty before the first call
+  Stamps used_;  // of the files in use; empty if they are unknown
   Stamps seen_;  // of the last call
   std::optional<absl::Time> wrong_since_;
   Stamps reported_;  // of wrong files that were reported

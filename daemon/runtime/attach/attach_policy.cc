@@ -33,7 +33,7 @@ std::string DescribePeer(const AttachPeer& peer) {
 
 }  // namespace
 
-absl::StatusOr<AttachGroup> FindAttachGroup(const std::string& name) {
+absl::StatusOr<AttachGroup> FindAttachGroup(const std::string& name, const char* field) {
   std::vector<char> buffer(1024);
   group entry{};
   group* found = nullptr;
@@ -46,7 +46,7 @@ absl::StatusOr<AttachGroup> FindAttachGroup(const std::string& name) {
   uint32_t number = 0;
   if (absl::SimpleAtoi(name, &number)) return AttachGroup{number, name};
   return absl::NotFoundError(
-      absl::StrCat("attach_group: there is no group named '", name,
+      absl::StrCat(field, ": there is no group named '", name,
                    "' on this machine; create it (groupadd), or give another name or a number"));
 }
 

@@ -25,9 +25,10 @@ struct AttachPeer {
   std::vector<gid_t> groups;  // supplementary ones
 };
 
-// Finds a group by name or number. NotFound: the message names it and says what to do. May ask a
-// server on the network (NSS), so it may block.
-absl::StatusOr<AttachGroup> FindAttachGroup(const std::string& name);
+// Finds a group by name or number. NotFound: the message names it and the configuration's `field`,
+// and says what to do. May ask a server on the network (NSS), so it may block.
+absl::StatusOr<AttachGroup> FindAttachGroup(const std::string& name,
+                                            const char* field = "attach_group");
 
 // The process that has connected to `socket`, as it was at the time of connect().
 absl::StatusOr<AttachPeer> PeerOf(int socket);

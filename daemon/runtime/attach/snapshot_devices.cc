@@ -87,6 +87,7 @@ absl::StatusOr<Device*> SnapshotDevices::AnyGpu() {
 
 absl::Status SnapshotDevices::CheckNetwork() const {
   if (options_.gpu_memory_over_tcp || !options_.has_peers()) return absl::OkStatus();
+  if (!data_plane_->unused_rdma().empty()) return Refusal(data_plane_->unused_rdma());
   if (!data_plane_->has_rdma()) {
     return Refusal(
         "weightmeshd reaches the other daemons without RDMA, and over TCP segments leave GPU "

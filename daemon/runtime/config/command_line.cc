@@ -103,8 +103,12 @@ void AddOptions(CLI::App* app, CommandLine* flags, Words* words) {
                         "`weightmeshctl certificates new` makes it: speak TLS, and accept only "
                         "callers with a certificate of this mesh [plaintext, on loopback only]"),
         kControl, "FOLDER");
+  group(app->add_option("--token-file", flags->token_file,
+                        "Instead of --tls: derive the certificate from the token in this file, "
+                        "which all daemons of the mesh share (`weightmesh token` makes one)"),
+        kControl, "FILE");
   app->add_flag("--insecure-plaintext", flags->insecure_plaintext,
-                "Accept unencrypted, unauthenticated control traffic beyond loopback")
+                "Accept unencrypted, unauthenticated control traffic from every user and machine")
       ->group(kControl);
   group(app->add_option("--sync-interval-ms", flags->sync_interval_ms,
                         "Time between two syncs with each other daemon, 50 to 60000 [1000]")
@@ -120,8 +124,12 @@ void AddOptions(CLI::App* app, CommandLine* flags, Words* words) {
                         "Address of the HTTP server, which shows the mesh to browsers and "
                         "Prometheus, or none [127.0.0.1:7475, if it is free]"),
         kHttp, "HOST:PORT");
+  group(app->add_option("--http-group", flags->http_group,
+                        "Members of this group may read the page and the metrics, besides those "
+                        "who may attach [none]"),
+        kHttp, "GROUP");
   app->add_flag("--insecure-http", flags->insecure_http,
-                "Allow --http to name an address that other machines can reach")
+                "Let everybody who reaches --http read the page and the metrics")
       ->group(kHttp);
 
   group(app->add_option("--site", flags->site,
@@ -169,11 +177,14 @@ void AddOptions(CLI::App* app, CommandLine* flags, Words* words) {
             ->delimiter(',')
             ->allow_extra_args(false),
         kData, "NAME[,NAME]");
+  app->add_flag("--trusted-fabric", flags->trusted_fabric,
+                "With TLS, allow RDMA, which is neither encrypted nor authenticated")
+      ->group(kData);
   app->add_flag("--insecure-tcp-weights", flags->insecure_tcp_weights,
-                "With --tls, allow the path tcp, on which segments are not encrypted")
+                "With TLS, allow both RDMA and the path tcp, which is not encrypted either")
       ->group(kData);
   app->add_flag("--require-encryption", flags->require_encryption,
-                "Refuse every link whose segments would not be encrypted; needs --tls")
+                "Refuse to start unless segments are encrypted on every link")
       ->group(kData);
   group(app->add_option("--relay-mbit-max", flags->relay_mbit_max,
                         "Most that this daemon relays between daemons that cannot dial each other; "
@@ -236,6 +247,8 @@ void ApplyFlags(const CommandLine& flags, v1::DaemonConfig* config) {
   if (flags.site) config->set_site(*flags.site);
   if (flags.equal_shares) config->set_equal_shares(true);
   if (flags.insecure_plaintext) config->set_insecure_plaintext(true);
+  if (flags.tls_folder || flags.token_file) config->clear_tls();
+  if (flags.token_file) config->mutable_tls()->set_token_file(*flags.token_file);
   if (flags.tls_folder) {
     const TlsFiles files = TlsFilesIn(*flags.tls_folder);
     config->mutable_tls()->set_certificate_file(files.certificate);
@@ -245,6 +258,7 @@ void ApplyFlags(const CommandLine& flags, v1::DaemonConfig* config) {
   if (flags.http_address) {
     config->set_http_address(*flags.http_address == "none" ? "" : *flags.http_address);
   }
+  if (flags.http_group) config->set_http_group(*flags.http_group);
   if (flags.insecure_http) config->set_insecure_http(true);
   if (flags.transport) config->mutable_transport()->set_kind(*flags.transport);
   if (!flags.devices.empty()) {
@@ -255,6 +269,7 @@ void ApplyFlags(const CommandLine& flags, v1::DaemonConfig* config) {
   if (!flags.paths.empty()) {
     config->mutable_transport()->mutable_paths()->Assign(flags.paths.begin(), flags.paths.end());
   }
+  if (flags.trusted_fabric) config->mutable_transport()->set_trusted_fabric(true);
   if (flags.insecure_tcp_weights) config->mutable_transport()->set_insecure_tcp_weights(true);
   if (flags.require_encryption) config->mutable_transport()->set_require_encryption(true);
   if (flags.relay_mbit_max) config->mutable_limits()->set_relay_mbit_max(*flags.relay_mbit_max);

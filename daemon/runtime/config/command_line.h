@@ -31,12 +31,15 @@ struct CommandLine {
   bool equal_shares = false;
   bool insecure_plaintext = false;
   std::optional<std::string> tls_folder;
+  std::optional<std::string> token_file;
   std::optional<std::string> http_address;
+  std::optional<std::string> http_group;
   bool insecure_http = false;
   std::optional<std::string> transport;
   std::vector<std::string> devices;
   std::optional<std::string> data_ports;
   std::vector<std::string> paths;
+  bool trusted_fabric = false;
   bool insecure_tcp_weights = false;
   bool require_encryption = false;
   std::optional<uint32_t> relay_mbit_max;

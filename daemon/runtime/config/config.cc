@@ -129,11 +129,10 @@ absl::Status CheckAddresses(const v1::DaemonConfig& config) {
   return IsNumericHost(listen->host) ? CheckPlaintext(config) : absl::OkStatus();
 }
 
-// A host name counts as one that other machines can reach.
 absl::Status CheckHttp(const v1::DaemonConfig& config) {
   if (config.insecure_http() && !config.has_http_address()) {
     return absl::InvalidArgumentError(
-        "insecure_http only allows an http_address that other machines can reach; set that, too, "
+        "insecure_http lets everybody read who reaches http_address; set that, too, "
         "such as \"0.0.0.0:7475\"");
   }
   if (config.http_address().empty()) return absl::OkStatus();
@@ -147,13 +146,7 @@ absl::Status CheckHttp(const v1::DaemonConfig& config) {
         "http_address is \"", config.http_address(),
         "\", as is listen_address; HTTP needs another port (default ", kHttpAddressDefault, ")"));
   }
-  if (config.insecure_http() || config.insecure_plaintext() || IsLoopbackHost(http->host)) {
-    return absl::OkStatus();
-  }
-  return absl::InvalidArgumentError(absl::StrCat(
-      "http_address is \"", config.http_address(),
-      "\", which other machines can reach, but HTTP is neither encrypted nor authenticated; set "
-      "insecure_http: true if everyone there may look at the mesh, or use 127.0.0.1"));
+  return absl::OkStatus();
 }
 
 absl::Status CheckPath(absl::string_view field, const std::string& path) {
@@ -162,10 +155,11 @@ absl::Status CheckPath(absl::string_view field, const std::string& path) {
 }
 
 absl::Status CheckPaths(const v1::DaemonConfig& config) {
-  for (absl::Status status : {CheckPath("state_directory", config.state_directory()),
-                              CheckPath("attach_socket", config.attach_socket()),
-                              CheckPath("attach_group", config.attach_group()),
-                              CheckPath("log.file", config.log().file())}) {
+  for (absl::Status status :
+       {CheckPath("state_directory", config.state_directory()),
+        CheckPath("attach_socket", config.attach_socket()),
+        CheckPath("attach_group", config.attach_group()),
+        CheckPath("http_group", config.http_group()), CheckPath("log.file", config.log().file())}) {
     if (!status.ok()) return status;
   }
   if (config.attach_socket().size() > kAttachSocketBytesMax) {
@@ -187,14 +181,21 @@ absl::Status CheckTls(const v1::DaemonConfig& config) {
       {"tls.certificate_file", config.tls().certificate_file()},
       {"tls.private_key_file", config.tls().private_key_file()},
       {"tls.authority_file", config.tls().authority_file()}};
+  const bool has_token = !config.tls().token_file().empty();
   for (const auto& [field, path] : files) {
-    if (path.empty()) {
+    if (has_token && !path.empty()) {
       return absl::InvalidArgumentError(
-          absl::StrCat(field, " is missing; tls needs a certificate, its key and an authority"));
+          absl::StrCat("tls.token_file is set, as is ", field,
+                       "; give either a token (--token-file) or a certificate (--tls)"));
+    }
+    if (!has_token && path.empty()) {
+      return absl::InvalidArgumentError(absl::StrCat(
+          field,
+          " is missing; tls needs a certificate, its key and an authority, or a token_file"));
     }
     if (absl::Status status = CheckPath(field, path); !status.ok()) return status;
   }
-  return absl::OkStatus();
+  return CheckPath("tls.token_file", config.tls().token_file());
 }
 
 absl::Status CheckTransport(const v1::TransportConfig& transport) {
@@ -231,9 +232,10 @@ absl::Status CheckDataPaths(const v1::DaemonConfig& config) {
         "(tls, "
         "--tls)");
   }
-  if (transport.insecure_tcp_weights()) {
-    return absl::InvalidArgumentError(
-        "transport.insecure_tcp_weights is true, as is require_encryption; remove one of them");
+  if (transport.insecure_tcp_weights() || transport.trusted_fabric()) {
+    return absl::InvalidArgumentError(absl::StrCat(
+        "transport.", transport.trusted_fabric() ? "trusted_fabric" : "insecure_tcp_weights",
+        " is true, as is require_encryption; remove one of them"));
   }
   return absl::OkStatus();
 }

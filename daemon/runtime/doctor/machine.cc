@@ -19,6 +19,7 @@
 #include "absl/strings/str_split.h"
 #include "absl/time/clock.h"
 #include "daemon/control/tls/tls_files.h"
+#include "daemon/control/tls/token.h"
 #include "daemon/mem/arena_budget.h"
 #include "daemon/mem/file_descriptor.h"
 #include "daemon/transport/ucx/locked_memory.h"
@@ -63,7 +64,10 @@ v1::NetworkDevice LookAtDevice(absl::string_view lane) {
 v1::OwnCertificate LookAtCertificate(const v1::TlsConfig& tls) {
   const absl::Time now = absl::Now();
   const absl::StatusOr<TlsMaterial> material =
-      ReadTlsFiles({tls.certificate_file(), tls.private_key_file(), tls.authority_file()}, now);
+      tls.token_file().empty()
+          ? ReadTlsFiles({tls.certificate_file(), tls.private_key_file(), tls.authority_file()},
+                         now)
+          : CertificateOfToken(tls.token_file(), Role::kPeer, "from-a-token");
   v1::OwnCertificate certificate;
   if (!material.ok()) {
     certificate.set_problem(std::string(material.status().message()));

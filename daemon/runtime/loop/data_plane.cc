@@ -68,7 +68,7 @@ void DataPlane::Stop() {
 
 // --- links ---
 
-std::optional<DataPath> DataPlane::PathForEarlierReleases() const {
+std::optional<DataPath> DataPlane::PathWithoutChoice() const {
   for (const DataPath path : {DataPath::kTcp, DataPath::kRdma}) {
     if (transport(path) != nullptr) return path;
   }
@@ -78,7 +78,7 @@ std::optional<DataPath> DataPlane::PathForEarlierReleases() const {
 LinkOffer DataPlane::OfferTo(NodeId peer) {
   uint64_t& token = receive_tokens_[peer];
   if (token == 0) token = RandomBits();
-  const std::optional<DataPath> single = PathForEarlierReleases();
+  const std::optional<DataPath> single = PathWithoutChoice();
   LinkOffer offer{self_, single.has_value() ? transport(*single)->address() : "none", remote_.kind,
                   token};
   if (!remote_.offers_choice) return offer;
@@ -110,15 +110,12 @@ absl::StatusOr<ByPath<std::string>> DataPlane::Plan(const LinkOffer& theirs) con
                                                       " has no path to ", peer, ": ",
                                                       DescribeProblems(problems)));
   }
-  const std::optional<DataPath> single = PathForEarlierReleases();
+  const std::optional<DataPath> single = PathWithoutChoice();
   if (!single.has_value()) {
-    return absl::FailedPreconditionError(absl::StrCat(
-        "daemon ", peer, " is of a release without the stream, and ", self_.control_address,
-        remote_.requires_encryption ? " requires encryption (transport.require_encryption)"
-                                    : " has no other path (transport.paths)",
-        "; update that daemon"));
+    return absl::FailedPreconditionError(absl::StrCat("daemon ", peer, " offers only UCX, which ",
+                                                      self_.control_address, " does not use"));
   }
-  problems.values.fill("one of the daemons is of a release with a single path");
+  problems.values.fill("one of the daemons has a single path");
   problems[*single].clear();
   return problems;
 }
@@ -146,13 +143,6 @@ absl::Status DataPlane::Link(const LinkOffer& theirs) {
     }
   }
   for (const DataPath path : kDataPaths) Connect(link, path);
-  const std::string& against_tcp = remote_.paths[DataPath::kTcp].offer.problem;
-  if (!link.addresses[DataPath::kTcp].empty() && !against_tcp.empty() && hooks_.log) {
-    hooks_.log(true, absl::StrCat("the daemon at ", theirs.self.control_address,
-                                  " is of a release without the stream, so segments take the path "
-                                  "tcp although ",
-                                  against_tcp, "; update that daemon"));
-  }
   links_[peer] = std::move(link);
   trials_->Add(theirs, *problems);
   return absl::OkStatus();

@@ -55,6 +55,7 @@ class DataPlane {
   void Forget(NodeId peer);
 
   bool has_rdma() const { return remote_.has_rdma; }
+  const std::string& unused_rdma() const { return remote_.unused_rdma; }
   bool rdma_reaches_gpus() const {
     return remote_.rdma_reaches_gpus == nullptr || remote_.rdma_reaches_gpus();
   }
@@ -88,7 +89,7 @@ class DataPlane {
   };
 
   Transport* transport(DataPath path) const { return remote_.paths[path].transport.get(); }
-  std::optional<DataPath> PathForEarlierReleases() const;
+  std::optional<DataPath> PathWithoutChoice() const;
   absl::StatusOr<ByPath<std::string>> Plan(const LinkOffer& theirs) const;
   void Connect(const KnownLink& link, DataPath path);
   void Cut(NodeId peer, DataPath path);

@@ -29,8 +29,7 @@ struct RemoteTransport {
 struct RemotePath {
   std::unique_ptr<Transport> transport = nullptr;
   // What other daemons are told about it. DataPlane fills in the address. The offer names a problem
-  // if there is no transport. If it names one although there is, only daemons of earlier releases,
-  // which know no offers, get this path.
+  // if there is no transport.
   PathOffer offer = {};
   // Why a peer's transport with these properties cannot work with this one, or an empty string.
   // Null: all can.
@@ -39,7 +38,7 @@ struct RemotePath {
 
 struct RemotePaths {
   RemotePaths() = default;
-  // For a daemon with only one transport. Like those of earlier releases, it offers no choice.
+  // For a daemon with only one transport, as in tests. It offers no choice.
   explicit RemotePaths(RemoteTransport only)
       : kind(std::move(only.kind)),
         offers_choice(false),
@@ -52,7 +51,7 @@ struct RemotePaths {
   std::string kind;
   ByPath<RemotePath> paths;
   bool offers_choice = true;
-  bool requires_encryption = false;  // weights must not take a path in plaintext
+  std::string unused_rdma;  // as in links.proto
   // Where this daemon listens, if the address that it announces is translated, as by NAT.
   std::string inner_address;
   // As in RemoteTransport, for all paths together.

@@ -7,6 +7,7 @@
 #include <sys/epoll.h>
 #include <sys/socket.h>
 
+#include <atomic>
 #include <cerrno>
 #include <cstdint>
 #include <cstring>
@@ -31,6 +32,7 @@ struct Guard {
   size_t receive_segment = 0;
 };
 constinit thread_local Guard guard;
+constinit std::atomic<DialCheck> dial_check{nullptr};
 
 // Whether a read may go on after a message of this kind. The numbers are the same in all releases
 // of UCX.
@@ -63,14 +65,28 @@ bool HasBroken(int error) {
          error == EHOSTUNREACH || error == ENETUNREACH;
 }
 
+// The errno with which this connect must fail, or 0.
+int RefusalToDial(int socket, const sockaddr* address, socklen_t size) {
+  const DialCheck check = dial_check;
+  int type = 0;
+  socklen_t bytes = sizeof type;
+  if (check == nullptr || getsockopt(socket, SOL_SOCKET, SO_TYPE, &type, &bytes) != 0) return 0;
+  return type == SOCK_STREAM ? check(address, size) : 0;
+}
+
 }  // namespace
 
 void GuardTcp(size_t receive_segment) { guard = {true, false, receive_segment}; }
+void CheckDialsBy(DialCheck check) { dial_check = check; }
 
 }  // namespace weightmesh
 
 extern "C" int connect(int socket, const sockaddr* address, socklen_t size) {
   static const auto next = reinterpret_cast<decltype(&connect)>(dlsym(RTLD_NEXT, "connect"));
+  if (const int refusal = weightmesh::RefusalToDial(socket, address, size); refusal != 0) {
+    errno = refusal;
+    return -1;
+  }
   if (weightmesh::guard.on) {
     weightmesh::SetTcpTimeout(socket);
   } else {

@@ -16,6 +16,8 @@
 // a reset or a timeout. So only a read learns that a connection has broken.
 #pragma once
 
+#include <sys/socket.h>
+
 #include <cstddef>
 
 namespace weightmesh {
@@ -28,5 +30,10 @@ namespace weightmesh {
 // sendmsg reports a broken connection as a full one; such a socket is ready for reading.
 // connect sets the timeout of tcp_timeout.h.
 void GuardTcp(size_t receive_segment);
+
+// From now on connect asks `check` before it opens a stream socket's connection, on all threads.
+// `check` returns 0, or the errno with which connect fails.
+using DialCheck = int (*)(const sockaddr* address, socklen_t size);
+void CheckDialsBy(DialCheck check);
 
 }  // namespace weightmesh

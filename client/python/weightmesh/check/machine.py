@@ -42,7 +42,9 @@ def check_machine(context: Context) -> None:
         recorder.progress("waiting for doctor")
         found = daemon.examine()
         recorder.fact("daemon", f"{found.daemon_version}, UCX {found.ucx_version}")
-        recorder.fact("RDMA", ", ".join(found.rdma_devices) or "no device")
+        devices = ", ".join(found.rdma_devices)
+        option = "it is not encrypted, so a job uses it only with --trusted-fabric"
+        recorder.fact("RDMA", f"{devices}; {option}" if devices else "no device")
         problems = [f"{name}: {text}" for name, text in found.problems.items() if name in _LIMITS]
         if problems:
             raise RuntimeError(". ".join(problems))

@@ -94,7 +94,7 @@ class _Link:
     def check_rdma(self) -> str:
         if self._obstacle:
             raise NotTested(self._obstacle)
-        daemon = self._start_daemon("--paths=rdma", "--gpu-snapshots=rdma")
+        daemon = self._start_daemon("--paths=rdma", "--trusted-fabric", "--gpu-snapshots=rdma")
         replica, found = self._verify_and_measure(daemon, "rdma")
         self._agree_on_next(replica, self._find_gpudirect_obstacle(found), "GPUDirect")
         return f"exact mean; {found.host_memory.describe()}"
@@ -170,7 +170,7 @@ class _Link:
             return "this machine has no RDMA device"
         # A daemon picks its RDMA devices by the address that it advertises.
         host = parse_address(self._settings.advertise, 0)._replace(port=0)
-        options = "--paths=rdma,stream", *self._settings.daemon_options
+        options = "--paths=rdma,stream", "--trusted-fabric", *self._settings.daemon_options
         try:
             probe = self._context.start_daemon(*options, listen=str(host))
         except RuntimeError as error:

@@ -102,6 +102,11 @@ def _add_run_options(run: argparse.ArgumentParser) -> None:
         help="the same on all machines that share a slow link to the others [none]",
     )
     add(
+        "--trusted-fabric",
+        action="store_true",
+        help="use RDMA, which is not encrypted: you trust everybody on its network",
+    )
+    add(
         "--port",
         type=_number_up_to(65535, least=0),
         help=f"the daemon's TCP port; 0: any [{CONTROL_PORT}, or any if that is in use]",
@@ -141,7 +146,7 @@ def _add_run_options(run: argparse.ArgumentParser) -> None:
         action="append",
         default=[],
         metavar="OPTION",
-        help="for weightmeshd, as in --daemon-option=--require-encryption; may be repeated",
+        help="for weightmeshd, as in --daemon-option=--http-group=prometheus; may be repeated",
     )
     add("--log-file", metavar="FILE", help="keep the daemon's log there")
     plan.add_options(run, _number_up_to)

@@ -40,16 +40,6 @@ _RESTART_PAUSE_SECONDS_MAX = 30.0  # the limit of the backoff; a longer life res
 # addresses of its peers.
 _MOVE_SECONDS = 2
 _LOG_BYTES_AT_ONCE = 1 << 20  # limits one poll, so that a flood cannot stall the launcher
-# UCX is the daemon's transport for RDMA and GPUs. Any of these daemon options may need it, so the
-# launcher then leaves it on.
-_OPTIONS_FOR_UCX = {
-    "--config",
-    "--data-ports",
-    "--device",
-    "--gpu-snapshots",
-    "--insecure-tcp-weights",
-    "--paths",
-}
 
 
 class Node:
@@ -84,9 +74,8 @@ class Node:
         self._address_confirmed_at = time.monotonic()  # when we last saw no reason to move
         self.page: str | None = None  # the URL of the status page, once the log has shown it
         given = {each.partition("=")[0] for each in request.daemon_options}
-        if not given & _OPTIONS_FOR_UCX and not Path("/dev/infiniband").exists():
-            options = [*options, "--paths=stream"]  # closes UCX's port, which has no TLS
-        self._options = (*options, *request.daemon_options)
+        fabric = ["--trusted-fabric"] if request.trusted_fabric else []
+        self._options = (*options, *fabric, *request.daemon_options)
         self._make_daemon = functools.partial(Daemon, program, folder, log_path=request.log_file)
         failure = RuntimeError("no port is free")
         for attempt, port in enumerate(itertools.islice(ports, _STARTS_MAX)):

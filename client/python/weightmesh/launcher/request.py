@@ -41,6 +41,7 @@ class Request:
     port: int | None
     join_seconds: int
     ranks: bool
+    trusted_fabric: bool
     restarts_max: int
     daemon_options: list[str]
     log_file: str | None
@@ -119,6 +120,7 @@ def make_request(options: argparse.Namespace, environment: Mapping[str, str]) ->
         port=options.port,
         join_seconds=options.join_seconds,
         ranks=options.ranks,
+        trusted_fabric=options.trusted_fabric,
         restarts_max=options.max_restarts,
         daemon_options=site_options + options.daemon_option,
         log_file=options.log_file,

@@ -227,9 +227,10 @@ def _describe(daemon: DaemonClient) -> str:
     page = daemon.query("config")["config"].get("http_address", "")
     if page not in ("", "none"):
         lines.append(f"the page: http://{page}")
-    rows = list(
-        _describe_machines(topology, daemon.query("links"), {run["run_id"] for run in runs})
-    )
+    links = daemon.query("links")
+    if links["unused_rdma"]:
+        lines.append(links["unused_rdma"])
+    rows = list(_describe_machines(topology, links, {run["run_id"] for run in runs}))
     widths = [max(map(len, column)) for column in zip(*rows)]
     lines += ["  ".join(map(str.ljust, row, widths)).rstrip() for row in rows]
     return "\n".join(lines)

@@ -1,8 +1,7 @@
-// Builds a TLS certificate authority from a secret that all machines of a job share, such as its
-// token. The secret is the authority's Ed25519 private key, and the authority's name is derived
-// from the public key. So each machine can create the same authority by itself and issue its own
-// certificate, which all others accept. No certificate has to be copied between machines.
-#include "client/ctl/secret_authority.h"
+// The token is the authority's Ed25519 private key, and the authority's name is derived from the
+// public key. So each machine can create the same authority by itself and issue its own
+// certificate, which all others accept.
+#include "daemon/control/tls/token.h"
 
 #include <openssl/crypto.h>
 #include <openssl/err.h>
@@ -10,8 +9,8 @@
 #include <array>
 #include <cerrno>
 #include <cstddef>
+#include <cstring>
 #include <fstream>
-#include <iomanip>
 #include <utility>
 
 #include "absl/status/status.h"
@@ -20,9 +19,12 @@
 #include "daemon/control/tls/certificate.h"
 #include "daemon/control/tls/openssl_ptr.h"
 
-namespace weightmesh::ctl {
+namespace weightmesh {
 namespace {
 
+constexpr size_t kTokenFileBytesMax = 4096;  // in case the user names a wrong, huge file
+// What editors and shells leave around a token: spaces, quotes and the bytes of a byte order mark.
+constexpr char kAroundToken[] = " \t\r\n'\"\xef\xbb\xbf\xfe\xff";
 constexpr size_t kSecretBytes = 32;
 // How many bytes of the public key appear in the authority's name.
 constexpr size_t kKeyBytesInName = 8;
@@ -31,21 +33,25 @@ const unsigned char* BytesOf(const std::string& text) {
   return reinterpret_cast<const unsigned char*>(text.data());
 }
 
-// Reads the 32 bytes of the secret, which the file holds as hexadecimal digits. Errors never quote
-// the file's content.
+// Reads the 32 bytes of the secret from a file that holds TOKEN or TOKEN@HOST:PORT.
 absl::StatusOr<std::string> ReadSecret(const std::string& path) {
-  std::ifstream file(path);
-  if (!file) return absl::ErrnoToStatus(errno, absl::StrCat("cannot read ", path));
-  std::string digits;
-  char more = 0;
-  file >> std::setw(2 * kSecretBytes) >> digits;
+  std::ifstream file(path, std::ios::binary);
+  std::string digits(kTokenFileBytesMax, '\0');
+  file.read(digits.data(), static_cast<std::streamsize>(digits.size()));
+  if (!file.is_open() || file.bad()) {
+    return absl::InvalidArgumentError(
+        absl::StrCat("cannot read the token in ", path, ": ", std::strerror(errno),
+                     ". For a new mesh, make the file with `weightmesh token FILE`"));
+  }
+  std::erase(digits, '\0');  // the unused rest, and every second byte of PowerShell's UTF-16
+  digits = digits.substr(0, digits.find('@'));
+  digits.erase(digits.find_last_not_of(kAroundToken) + 1);
+  digits.erase(0, digits.find_first_not_of(kAroundToken));
   std::string secret(kSecretBytes, '\0');
-  size_t size = 0;
-  const bool has_more_text = static_cast<bool>(file >> more);
-  const bool is_hexadecimal =
-      !has_more_text && OPENSSL_hexstr2buf_ex(reinterpret_cast<unsigned char*>(secret.data()),
-                                              secret.size(), &size, digits.c_str(), '\0') == 1;
-  if (!is_hexadecimal || size != kSecretBytes) {
+  if (digits.size() != 2 * kSecretBytes ||
+      OPENSSL_hexstr2buf_ex(reinterpret_cast<unsigned char*>(secret.data()), secret.size(), nullptr,
+                            digits.c_str(), '\0') != 1) {
+    ERR_clear_error();
     return absl::InvalidArgumentError(absl::StrCat(
         path, " must hold 64 hexadecimal digits and nothing else; `weightmesh token` prints such"));
   }
@@ -91,8 +97,8 @@ bool SignItself(EVP_PKEY* key, ValidTime valid, X509* draft) {
 
 }  // namespace
 
-absl::StatusOr<Authority> AuthorityOfSecret(const std::string& secret_file, ValidTime valid) {
-  const absl::StatusOr<std::string> secret = ReadSecret(secret_file);
+absl::StatusOr<Authority> AuthorityOfToken(const std::string& token_file, ValidTime valid) {
+  const absl::StatusOr<std::string> secret = ReadSecret(token_file);
   if (!secret.ok()) return secret.status();
   const OpensslPtr<EVP_PKEY> key(
       EVP_PKEY_new_raw_private_key(EVP_PKEY_ED25519, nullptr, BytesOf(*secret), secret->size()));
@@ -109,4 +115,15 @@ absl::StatusOr<Authority> AuthorityOfSecret(const std::string& secret_file, Vali
   return Authority::Load({ToPem(list), ToPem(*key)});
 }
 
-}  // namespace weightmesh::ctl
+absl::StatusOr<TlsMaterial> CertificateOfToken(const std::string& token_file, Role role,
+                                               const std::string& name) {
+  const absl::StatusOr<Authority> authority = AuthorityOfToken(token_file, kAnyDate);
+  if (!authority.ok()) return authority.status();
+  const Identity identity{role, name, kDomainDefault};
+  const absl::StatusOr<KeyPair> pair = authority->Sign(identity, kAnyDate);
+  if (!pair.ok()) return pair.status();
+  return TlsMaterial{pair->certificate, pair->private_key, authority->pair().certificate,
+                     identity,          kAnyDate.from,     kAnyDate.until};
+}
+
+}  // namespace weightmesh
