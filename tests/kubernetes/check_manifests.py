@@ -9,15 +9,19 @@ import sys
 import kubernetes_validate
 import yaml
 
-from manifests import expand, pods_of, render
+from manifests import combine, expand, pods_of, render
 
 FOLDER = pathlib.Path(__file__).resolve().parents[2] / "deploy/kubernetes"
 KUSTOMIZATIONS = ["overlays/tcp", "overlays/tls", "overlays/ipv6", "overlays/rdma", "overlays/gpu", "overlays/sites",
                   "sidecar", "trainers", "pytorch"]
+# The components that the manual offers for both layouts.
+COMPONENTS = ["tls", "metrics", "ipv6", "sites"]
 # What may differ between the daemon of a DaemonSet and that of a sidecar.
 OWN = ["resources", "restartPolicy"]
 # Its objects have no schema here.
 FOREIGN = "cert-manager.io/"
+# These are in no namespace.
+GLOBAL = ["Namespace", "PriorityClass"]
 
 
 def daemon_of(objects):
@@ -78,6 +82,15 @@ def main():
     out.mkdir(parents=True, exist_ok=True)
     objects = {name: render(FOLDER / name) for name in KUSTOMIZATIONS}
     faults = []
+    for component in COMPONENTS:
+        both = {f"{layout}+{component}": combine(FOLDER, layout, component) for layout in ("overlays/tcp", "sidecar")}
+        objects.update(both)
+        of_node, of_sidecar = map(daemon_of, both.values())
+        if of_node != of_sidecar or of_node == daemon_of(objects["overlays/tcp"]):
+            faults.append(f"the component {component} does not change the daemons of both layouts alike")
+        for name, entries in both.items():
+            if len({entry["metadata"].get("namespace") for entry in entries if entry["kind"] not in GLOBAL}) != 1:
+                faults.append(f"{name}: its objects are in several namespaces")
     for name, entries in objects.items():
         (out / f"{name.replace('/', '-')}.yaml").write_text(yaml.safe_dump_all(entries))
         faults += [f"{name}: {fault}" for fault in (*daemon_set_faults(entries), *job_faults(entries))]

@@ -58,7 +58,8 @@ class Cluster:
             subprocess.check_call(
                 ["micromamba", "create", *options, f"--prefix={self._programs}", *PACKAGES]
             )
-        self.machine = VirtualMachine(1, folder, ("overlay", "bridge", "veth"), HARDWARE)
+        modules = "overlay", "bridge", "veth", "tcp_diag"
+        self.machine = VirtualMachine(1, folder, modules, HARDWARE)
 
     def start(self, images: list[str]) -> None:
         save_images(images, self.machine.folder)
@@ -71,8 +72,14 @@ class Cluster:
         self.wait(lambda: " Ready " in self.kubectl("get nodes"), "the node")
 
     def kubectl(self, words: str) -> str:
+        return self.machine.run(self._kubectl_command(words))
+
+    def start_kubectl(self, words: str) -> Process:
+        return Process(self.machine, self._kubectl_command(words))
+
+    def _kubectl_command(self, words: str) -> str:
         environment = "GOMAXPROCS=1 GOGC=off HOME=/run KUBECONFIG=/run/cluster/kubeconfig"
-        return self.machine.run(f"{environment} {self._programs}/bin/kubectl {words}")
+        return f"{environment} exec {self._programs}/bin/kubectl {words}"
 
     def get(self, words: str) -> Any:
         return json.loads(self.kubectl(f"get --output json {words}"))

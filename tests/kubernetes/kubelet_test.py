@@ -43,6 +43,12 @@ class KubeletTest(unittest.TestCase):
     def get(self, words):
         return self.cluster.get(f"--namespace {self.namespace} {words}")
 
+    def create_token(self):
+        """As the manual does."""
+        self.kubectl("delete secret weightmesh-token --ignore-not-found")
+        source = '--from-file=token=/dev/stdin <<<"$(openssl rand -hex 32)"'
+        self.kubectl(f"create secret generic weightmesh-token {source}")
+
     def pods(self, phase):
         """The names of the job's pods in this phase, by their replica."""
         pods = self.get(f"pods --selector {INDEX} --field-selector status.phase={phase}")["items"]
@@ -84,9 +90,22 @@ class KubeletTest(unittest.TestCase):
         ended = re.search(r"accuracy ([\d.]+) % after 280 rounds in [\d.]+ s\n", log)
         self.assertTrue(ended and float(ended[1]) > 94, log)
 
+    def assert_only_port_forward_reads_the_page(self):
+        def status(host):
+            request = f"exec 3<>/dev/tcp/{host}/7475; printf 'GET /api/runs HTTP/1.0\\r\\n\\r\\n' >&3"
+            return self.cluster.machine.run(f"{request}; head -n 1 <&3")
+
+        (pod,) = self.get("pods --selector app.kubernetes.io/name=weightmesh")["items"]
+        self.assertIn("403", status(pod["status"]["podIP"]))
+        forward = self.cluster.start_kubectl("--namespace weightmesh port-forward ds/weightmesh 7475")
+        self.addCleanup(forward.stop)
+        forward.wait_for("Forwarding from")
+        self.assertIn("200", status("127.0.0.1"))
+
     def test_an_evicted_pod_and_a_killed_one_are_replaced_and_join_the_run(self):
         self.use("letters")
         self.cluster.apply("sidecar", slowly)
+        self.create_token()
         before = self.wait_for_training("round 20/")
         self.evict(before[1])
         self.cluster.machine.run("pkill -KILL --full 'letter_traine[r].*--replica=2'")
@@ -99,6 +118,7 @@ class KubeletTest(unittest.TestCase):
     def test_trainers_wait_for_the_daemon_of_their_node_and_outlive_it(self):
         self.use("weightmesh")
         self.cluster.apply("overlays/tcp")
+        self.create_token()
         self.cluster.apply("trainers", slowly)
         before = self.wait_for_training("round 20/")
         self.assertNotIn("alone", "".join(map(self.log, before.values())))
@@ -109,6 +129,7 @@ class KubeletTest(unittest.TestCase):
             self.assertIn("the daemon is back", self.log(pod))
         topology = self.kubectl("exec ds/weightmesh -- weightmeshctl topology")
         self.assertIn("1 daemon, 4 replicas", topology)
+        self.assert_only_port_forward_reads_the_page()
 
     def test_only_labelled_nodes_get_a_daemon_with_rdma_and_trainers_wait_for_one(self):
         self.use("weightmesh")

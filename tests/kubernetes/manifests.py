@@ -1,8 +1,11 @@
 """Reads what `kubectl apply -k` would send, and makes pods of it as a cluster would."""
 
 import copy
+import pathlib
 import re
+import shutil
 import subprocess
+import tempfile
 
 import yaml
 
@@ -13,6 +16,15 @@ def render(folder):
     """The objects of a kustomization."""
     told = subprocess.run(["kubectl", "kustomize", folder], check=True, capture_output=True, text=True)
     return [entry for entry in yaml.safe_load_all(told.stdout) if entry]
+
+
+def combine(folder, layout, component):
+    """The objects of a user's own kustomization, which adds a component to one in `folder`."""
+    with tempfile.TemporaryDirectory() as scratch:
+        own = pathlib.Path(shutil.copytree(folder, f"{scratch}/kubernetes"), "own")
+        own.mkdir()
+        (own / "kustomization.yaml").write_text(f"resources: [../{layout}]\ncomponents: [../{component}]\n")
+        return render(own)
 
 
 class Pod:

@@ -15,6 +15,7 @@ import json
 import pathlib
 import re
 import resource
+import secrets
 import shutil
 import subprocess
 import sys
@@ -65,6 +66,8 @@ class Cluster:
             return path
         if "csi" in volume:
             return self.certificates.volume(pod, volume["csi"])
+        if "secret" in volume:
+            return self.token(pod, volume["secret"])
         path = self.folder / pod.name / volume["name"]
         if not path.exists():
             path.mkdir(parents=True)
@@ -74,6 +77,16 @@ class Cluster:
                 shutil.chown(path, group=group)
                 path.chmod(0o2777)
         return path
+
+    def token(self, pod, secret):
+        """The folder of the Secret that the manual tells users to create."""
+        file = self.folder / secret["secretName"] / "token"
+        if not file.exists():
+            file.parent.mkdir()
+            file.write_text(secrets.token_hex(32))
+            shutil.chown(file, group=pod.spec["securityContext"]["fsGroup"])
+            file.chmod(secret["defaultMode"])
+        return file.parent
 
     def start(self, pod, container):
         """Starts a container in the background, and returns its name."""

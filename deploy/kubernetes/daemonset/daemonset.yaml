@@ -13,7 +13,6 @@ spec:
       labels:
         app.kubernetes.io/name: weightmesh
         app.kubernetes.io/part-of: weightmesh
-      annotations: {prometheus.io/scrape: "true", prometheus.io/port: "7475"}
     spec:
       priorityClassName: weightmesh
       automountServiceAccountToken: false
@@ -24,6 +23,7 @@ spec:
         runAsNonRoot: true
         runAsUser: 65532
         runAsGroup: 65532
+        fsGroup: 65532  # may read the token
         seccompProfile: {type: RuntimeDefault}
       initContainers:
         # The node's folder belongs to root. This gives it to the group of daemon and trainers.
@@ -47,22 +47,21 @@ spec:
           image: weightmesh
           imagePullPolicy: Always
           args:
+            - --token-file=/etc/weightmesh/tls/token
             - --listen=$(POD_HOST):7473
             - --seed=weightmesh:7473
-            - --data-ports=7474
             - --http=$(HTTP_HOST):7475
             - --attach-group=65532
-            - --insecure-plaintext
-            - --insecure-http
           env:
+            - {name: WEIGHTMESH_TOKEN_FILE, value: /etc/weightmesh/tls/token}  # for weightmeshctl
             - name: POD_IP
               valueFrom: {fieldRef: {fieldPath: status.podIP}}
             - {name: POD_HOST, value: "$(POD_IP)"}
-            - {name: HTTP_HOST, value: "0.0.0.0"}  # includes loopback, which `kubectl port-forward` needs
+            # Other pods and the kubelet get only /livez and /readyz. `kubectl port-forward` comes by loopback.
+            - {name: HTTP_HOST, value: "0.0.0.0"}
             - {name: WEIGHTMESH_DAEMON, value: "$(POD_HOST):7473"}  # for weightmeshctl
           ports:
             - {name: control, containerPort: 7473}
-            - {name: data, containerPort: 7474}
             - {name: http, containerPort: 7475}
           startupProbe:
             httpGet: {path: /livez, port: http}
@@ -84,8 +83,12 @@ spec:
           volumeMounts:
             - {name: attach, mountPath: /run/weightmesh}
             - {name: state, mountPath: /var/lib/weightmesh}
+            - {name: tls, mountPath: /etc/weightmesh/tls, readOnly: true}
       volumes:
         - name: attach
           hostPath: {path: /run/weightmesh, type: DirectoryOrCreate}
         - name: state
           emptyDir: {sizeLimit: 16Mi}
+        # The daemons derive their certificates from this token. A pod waits until the Secret exists.
+        - name: tls
+          secret: {secretName: weightmesh-token, defaultMode: 0440}

@@ -12,10 +12,9 @@ spec:
         - podSelector:
             matchLabels: {app.kubernetes.io/name: weightmesh}
       ports:
-        - {port: 7473}  # calls between daemons
-        - {port: 7474}  # segments
+        - {port: 7473}  # calls and weights between daemons
     - from:
         - namespaceSelector:
             matchLabels: {kubernetes.io/metadata.name: monitoring}
       ports:
-        - {port: 7475}  # metrics
+        - {port: 7475}  # metrics, with the component `metrics`

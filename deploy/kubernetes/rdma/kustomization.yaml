@@ -1,4 +1,5 @@
-# RDMA for the daemons. Two names below must be those of your nodes: the card `mlx5_0`, and the resource
+# RDMA for the daemons. It is neither encrypted nor authenticated, so you must trust everybody on the RDMA network.
+# Two names below must be those of your nodes: the card `mlx5_0`, and the resource
 # `rdma/hca_shared_devices_a`, which is from the example of NVIDIA's k8s-rdma-shared-dev-plugin.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
@@ -25,7 +26,8 @@ patches:
     patch: |
       - {op: test, path: /spec/template/spec/containers/0/args/3, value: "--http=$(HTTP_HOST):7475"}
       - {op: replace, path: /spec/template/spec/containers/0/args/3, value: "--http=$(POD_HOST):7475"}
-  # Without this the daemon takes the card that has the node's address, which often has no RDMA.
+  # Without --device the daemon takes the card that has the node's address, which often has no RDMA.
   - target: {kind: DaemonSet, name: weightmesh}
     patch: |
+      - {op: add, path: /spec/template/spec/containers/0/args/-, value: --trusted-fabric}
       - {op: add, path: /spec/template/spec/containers/0/args/-, value: --device=mlx5_0}

@@ -1,30 +1,30 @@
-# TLS between the daemons. Needs cert-manager and its csi-driver, which gives each pod a certificate of its own
-# and renews it.
+# Certificates from cert-manager in place of the token. Its csi-driver gives each pod a certificate of its own, and
+# renews it.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
-namespace: weightmesh
 resources: [issuer.yaml]
 patches:
-  - target: {kind: DaemonSet, name: weightmesh}
+  - target: {kind: DaemonSet}
     patch: |
-      - {op: test, path: /spec/template/spec/containers/0/args/5, value: --insecure-plaintext}
-      - {op: replace, path: /spec/template/spec/containers/0/args/5, value: --tls=/etc/weightmesh/tls}
-  - target: {kind: DaemonSet, name: weightmesh}
+      - {op: test, path: /spec/template/spec/containers/0/args/0, value: --token-file=/etc/weightmesh/tls/token}
+      - {op: replace, path: /spec/template/spec/containers/0/args/0, value: --tls=/etc/weightmesh/tls}
+      - {op: replace, path: /spec/template/spec/containers/0/env/0, value: {name: WEIGHTMESH_TLS, value: /etc/weightmesh/tls}}
+  - target: {kind: Job}
+    patch: |
+      - {op: test, path: /spec/template/spec/initContainers/0/args/0, value: --token-file=/etc/weightmesh/tls/token}
+      - {op: replace, path: /spec/template/spec/initContainers/0/args/0, value: --tls=/etc/weightmesh/tls}
+      - {op: replace, path: /spec/template/spec/initContainers/0/env/0, value: {name: WEIGHTMESH_TLS, value: /etc/weightmesh/tls}}
+  - target: {kind: DaemonSet|Job}
     patch: |
       apiVersion: apps/v1
       kind: DaemonSet
-      metadata: {name: weightmesh}
+      metadata: {name: any}
       spec:
         template:
           spec:
-            containers:
-              - name: weightmeshd
-                env:
-                  - {name: WEIGHTMESH_TLS, value: /etc/weightmesh/tls}  # for weightmeshctl
-                volumeMounts:
-                  - {name: tls, mountPath: /etc/weightmesh/tls, readOnly: true}
             volumes:
               - name: tls
+                secret: null
                 csi:
                   driver: csi.cert-manager.io
                   readOnly: true
@@ -38,3 +38,8 @@ patches:
                     csi.cert-manager.io/privatekey-file: private_key.pem
                     csi.cert-manager.io/ca-file: authority.pem
                     csi.cert-manager.io/fs-group: "65532"
+# An issuer serves only its own namespace, so it goes where the daemons are.
+replacements:
+  - source: {kind: Service, name: weightmesh, fieldPath: metadata.namespace}
+    targets:
+      - {select: {group: cert-manager.io}, fieldPaths: [metadata.namespace], options: {create: true}}
