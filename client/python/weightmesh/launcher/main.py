@@ -25,6 +25,7 @@ from .launch import Launch
 from .messages import report_error
 from .programs import Programs
 from .request import Request, make_check_request, make_request
+from .signals import ignore_until_exit
 from .status import show_status, watch_status
 from .trainers import resolve_command
 
@@ -107,8 +108,13 @@ def main() -> int:
 
 
 def exit_code_of(act: Callable[[], int]) -> int:
-    """Returns the exit code of act(). An error is printed, and becomes an exit code."""
+    """Returns the exit code of act(). An error is printed, and becomes an exit code.
+
+    The process ignores signals afterwards, so it must exit.
+    """
     try:
         return act()
     except (ValueError, RuntimeError, OSError) as error:
         return report_error(error)
+    finally:
+        ignore_until_exit()

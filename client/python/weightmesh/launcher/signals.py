@@ -38,6 +38,19 @@ def forwarded_signals() -> list[signal.Signals]:
     return [each for each in ENDING + _OTHERS if signal.getsignal(each) != signal.SIG_IGN]
 
 
+def ignore_until_exit() -> None:
+    """Call it once the exit code is known, so that no signal can change that code.
+
+    While Python shuts down, it gives each signal that has a handler its default action back, which
+    for most signals ends the process. An ignored signal stays ignored.
+    """
+    numbers = *ENDING, *_OTHERS, signal.SIGIO
+    # Python prints an error for a signal that arrives just as its handler is removed.
+    signal.pthread_sigmask(signal.SIG_BLOCK, numbers)
+    for number in numbers:
+        signal.signal(number, signal.SIG_IGN)
+
+
 def _do_nothing(_number: int, _frame: object) -> None:
     """Ignores a signal. Unlike SIG_IGN, this is not inherited by children."""
 
