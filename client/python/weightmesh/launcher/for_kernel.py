@@ -47,6 +47,10 @@ class _KernelLaunch(Launch):
         say(json.dumps(variables), speaker=READY)
         while STOP not in (received := signals.wait(_WATCH_SECONDS)):
             job.poll()
+            if job.has_trained:
+                member.end_marker.unwatch()
+            elif member.end_marker.has_appeared:
+                raise member.end_marker.error()
             is_too_late = AGAIN in received and (job.is_ending or job.flag("is_stopped"))
             if FINISH in received or is_too_late:
                 job.update(trainers=0, trainers_finished=1)

@@ -31,6 +31,7 @@ from .addresses import CONTROL_PORT, Address, parse_address
 from .job_token import Token
 from .messages import Stop
 from .slurm import SlurmTask
+from .small_files import read_private, write_private
 
 VARIABLE = "WEIGHTMESH_SHARED_FOLDER"
 _PAUSE_SECONDS = 0.1  # between two listings of the shared folder
@@ -53,20 +54,10 @@ class JoinTarget(NamedTuple):
         return f"{self.token.digits}@{self.address}\n"
 
 
-def write_private(path: Path, text: str) -> None:
-    """Replaces `path` by a new file that only the user can read."""
-    path.unlink(missing_ok=True)
-    with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as file:
-        file.write(text)
-
-
-def read_private(path: Path) -> str:
-    """The file's first line. Empty if it is missing, incomplete, or owned by another user."""
-    with contextlib.suppress(OSError), path.open(errors="replace") as file:
-        line = file.readline()
-        if os.fstat(file.fileno()).st_uid == os.getuid() and line.endswith("\n"):
-            return line
-    return ""
+def _is_own(path: Path) -> bool:
+    with contextlib.suppress(OSError):
+        return path.lstat().st_uid == os.getuid()
+    return False
 
 
 class JoinFiles:
@@ -115,8 +106,11 @@ class JoinFiles:
                 if not reason:
                     path.unlink()
                     continue
-                with open(os.open(path, os.O_WRONLY | os.O_TRUNC), "w") as file:
-                    print(_ENDED + " ".join(reason.split()), file=file)
+                # Once a task has removed its file, another user can put something in its place.
+                if read_private(path):
+                    flags = os.O_WRONLY | os.O_TRUNC | os.O_NOFOLLOW
+                    with open(os.open(path, flags), "w") as file:
+                        print(_ENDED + " ".join(reason.split()), file=file)
 
     # --- Called on the other tasks ---
 
@@ -125,7 +119,8 @@ class JoinFiles:
         end = time.monotonic() + seconds
         while True:
             # Listing the folder also makes NFS forget that a file was missing.
-            oldest = min(self._folder.glob(f"{self._prefix}{self._task.number}.*"), default=None)
+            paths = self._folder.glob(f"{self._prefix}{self._task.number}.*")
+            oldest = min(filter(_is_own, paths), default=None)
             if oldest is not None and (line := read_private(oldest)):
                 self._taken = oldest
                 self.raise_if_withdrawn()

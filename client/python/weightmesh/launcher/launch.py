@@ -28,7 +28,7 @@ from typing import NamedTuple
 
 from .. import _once, _trainer_events
 from ..ddp import plan
-from . import announcements, ended_job, file_collisions, start_over, unused_token
+from . import announcements, file_collisions, start_over, unused_token
 from .children import end_children
 from .console import Console
 from .member import Joined, Member
@@ -119,7 +119,7 @@ class Launch:
             )
 
         self._monitor = TrainerMonitor(
-            trainers, joined.node, member.job, signals, member.title, absent
+            trainers, joined.node, member.job, member.end_marker, signals, member.title, absent
         )
         return self._monitor.run()
 
@@ -188,8 +188,11 @@ class Launch:
         was_steered = job.flag("is_stopped") or (monitor is not None and monitor.was_steered)
         was_preempted = self._reporter is not None and self._reporter.was_preempted
         has_ended = job.flag("is_over") and not (was_steered or was_preempted)
-        if has_ended and first_missed_end and request.token_file and not member.join_files:
-            ended_job.note_end(request.token_file, member.token)
+        member.end_marker.close()
+        # A marker that has appeared may be gone again, because the first machine has read it.
+        is_marked = member.end_marker.has_appeared
+        if has_ended and first_missed_end and not (member.join_files or is_marked):
+            member.end_marker.write()
         # After a failure before the start, the other machines still wait with this token.
         has_failed = job.awaited_failure or (code and not is_stopped)  # elsewhere, or here
         if request.needs_new_token and monitor is not None and has_failed and not job.has_begun:

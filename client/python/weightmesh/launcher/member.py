@@ -21,9 +21,10 @@ from typing import Callable, NamedTuple
 
 from .. import _regime
 from .._job import JOB_START_OVER_VARIABLE
-from . import ended_job, ports, start_over, unused_token
+from . import ports, start_over, unused_token
 from .addresses import Address
 from .ctl import Ctl, DaemonClient
+from .ended_job import EndMarker
 from .folder import boot_id
 from .handshakes import Handshakes, peer_name
 from .job_link import JobLink
@@ -60,6 +61,7 @@ class Member:
         self._folder = folder
         self.join_files = JoinFiles(request.slurm, request.command) if request.slurm else None
         self.token = request.token or Token.draw()
+        self.end_marker = EndMarker(request.token_file, self.token, request.is_first)
         self.job = JobLink()  # the daemon's view of the job; `join` replaces this empty one
         self.node: Node | None = None  # None until the daemon has started
         self._start_over: dict[str, str] = {}  # environment variables for the trainers
@@ -117,7 +119,7 @@ class Member:
 
         # Wait until it has found the job. Slurm's task 0 tells the other tasks where to look.
         if rendezvous:
-            rendezvous.await_job(node, self.job, join_files)
+            rendezvous.await_job(node, self.job, join_files, self.end_marker)
             if join_files:
                 join_files.acknowledge()
             replicas = self.job.replicas or rendezvous.replicas
@@ -164,9 +166,9 @@ class Member:
     def _check_previous_launch(self) -> None:
         """Acts on the files that the previous launch on this machine has left."""
         request = self._request
-        if request.is_first and request.is_open and request.token_file:
-            # Refuses once if the previous launch has noted that this token's job is finished.
-            ended_job.raise_if_ended(request.token_file, self.token)
+        if request.is_open:
+            # The first machine refuses once if a launch has noted that this token's job is over.
+            self.end_marker.watch()
         if request.needs_new_token and (unused := unused_token.take(request)):
             self.token = unused
             say("the previous launch failed before training began, so its token is used again")

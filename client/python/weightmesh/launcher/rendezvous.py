@@ -19,6 +19,7 @@ import time
 from typing import Sequence
 
 from .addresses import Address, address_towards
+from .ended_job import EndMarker
 from .handshakes import HandshakeResult, Handshakes
 from .job_link import JobLink
 from .join_files import JoinFiles
@@ -61,7 +62,9 @@ class Rendezvous:
         """The job's --start-over id; empty if there is none or nobody has answered."""
         return max(contact.start_over for contact in self._contacts.values())
 
-    def await_job(self, node: Node, job: JobLink, join_files: JoinFiles | None) -> None:
+    def await_job(
+        self, node: Node, job: JobLink, join_files: JoinFiles | None, end_marker: EndMarker
+    ) -> None:
         """Returns once the daemon in `node` has found the job, even one that is over.
 
         Otherwise raises Stop. Under Slurm, `join_files` shows whether task 0 has given up.
@@ -77,7 +80,10 @@ class Rendezvous:
             now = time.monotonic()
             if job.flag("awaits_next_job") and not awaits_next:
                 awaits_next = True
+                end_marker.unwatch()  # a marker would be that of the job which we have finished
                 say("this machine has finished the job there already; waiting for the next")
+            if end_marker.has_appeared:
+                raise end_marker.error()
             is_refused = all(
                 self._contacts.get(each, HandshakeResult()).is_final for each in self._members
             )
@@ -86,7 +92,7 @@ class Rendezvous:
             # The daemon gets at least a second, even if its start has used up the time.
             if now > max(self._began + self._seconds, began + 1):
                 self._try_members()
-                raise self._give_up(awaits_next)
+                raise end_marker.error() if end_marker.exists() else self._give_up(awaits_next)
             if now > tried_at + pause:
                 if join_files:
                     join_files.raise_if_withdrawn()

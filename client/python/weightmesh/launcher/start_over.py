@@ -24,6 +24,7 @@ from pathlib import Path
 from .._job import FIRST_VARIABLE, JOB_START_OVER_VARIABLE, START_OVER_VARIABLE
 from .messages import say
 from .request import Request
+from .small_files import read_note, write_note
 
 
 def variables(request: Request, is_first: bool) -> dict[str, str]:
@@ -75,16 +76,15 @@ def _name(request: Request) -> str:
         return name
     if request.token_file:
         path, run_id = _path(request.token_file), request.token.run_id()
-        with contextlib.suppress(OSError, UnicodeError):
-            if (earlier := path.read_text()).startswith(run_id):
-                say(
-                    "this command has already started over and was interrupted, so it resumes that "
-                    f"job. To start over again, delete {path}"
-                )
-                return earlier
+        if (earlier := read_note(path)).startswith(run_id):
+            say(
+                "this command has already started over and was interrupted, so it resumes that "
+                f"job. To start over again, delete {path}"
+            )
+            return earlier
         with contextlib.suppress(OSError):  # the folder may be read-only
             name = f"{run_id}-{name}"  # the prefix shows to which token the file belongs
-            path.write_text(name)
+            write_note(path, name)
             return name
     say("--start-over works only once per token. To start over again, make a new token")
     return request.token.run_id()

@@ -26,6 +26,7 @@ import time
 from typing import Callable
 
 from .children import is_grace_over, reap_orphans
+from .ended_job import EndMarker
 from .job_link import JobLink
 from .messages import JOB_IS_OVER, Stop, describe_end, say
 from .node import Node
@@ -63,6 +64,7 @@ class TrainerMonitor:
 
     `node` supervises the daemon, and `job` is the channel to it. `machine` names this machine in
     messages. absent() describes a Slurm task that has not joined in time, and is otherwise empty.
+    `end_marker` tells of the job's end if the daemon has not reached the other machines.
 
     The monitor moves through these states, and never back. Only the first restarts trainers.
 
@@ -80,6 +82,7 @@ class TrainerMonitor:
         trainers: Trainers,
         node: Node,
         job: JobLink,
+        end_marker: EndMarker,
         signals: Signals,
         machine: str,
         absent: Callable[[], str],
@@ -87,6 +90,7 @@ class TrainerMonitor:
         self._trainers = trainers
         self._node = node
         self._job = job
+        self._end_marker = end_marker
         self._signals = signals
         self._machine = machine
         self._absent = absent
@@ -169,6 +173,8 @@ class TrainerMonitor:
     def _follow_job(self) -> None:
         """Reacts to the state of the job, as the daemon reports it."""
         job = self._job
+        if job.has_trained:
+            self._end_marker.unwatch()
         if self._end_reason is not None or self._ending_signals:
             return
         # Under --ddp a trainer is an agent, which may be waiting for the other machines' ranks.
@@ -183,6 +189,8 @@ class TrainerMonitor:
             self._end_trainers(Stop(_NOT_BACK, code))
         elif job.flag("is_over") and not job.has_trained:
             self._end_trainers(Stop(TOO_LATE, JOB_IS_OVER))
+        elif self._end_marker.has_appeared and not job.has_trained:
+            self._end_trainers(self._end_marker.error())
         elif job.flag("has_refused"):  # one trainer came too late, but the others may still save
             self._end_reason = Stop(TOO_LATE, JOB_IS_OVER)
         elif error := job.start_error or (awaits_ranks and job.final_failure):
