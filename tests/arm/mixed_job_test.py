@@ -34,7 +34,7 @@ class MixedJob(unittest.TestCase):
     def test_all_learn_and_end_with_equal_bits(self):
         self.folder = pathlib.Path(self.enterContext(tempfile.TemporaryDirectory()))
         first = self.launch("a", ARM, ["--replicas=3", f"--log-file={self.folder}/log"])
-        joins = ["--join", first.says(r"--join (\S+)")[1]]
+        joins = first.join_options()
         for launch in first, self.launch("b", NATIVE, joins), self.launch("c", ARM, joins):
             self.assertEqual(launch.wait(), 0, launch)
         self.assertIn("TLS: this daemon is peer", (self.folder / "log").read_text())

@@ -4,7 +4,8 @@ weightmesh_python_tests(
   QUICK checkpoint_file counting course epochs exact_mean global_model saver local_steps mesh own_checkpoint
         progress recorded reports restart steering streaming transfer trees writes
   CI daemon_name global_daemons job launched_slow_link launcher launcher_checkpoint launcher_networks launcher_output
-     launcher_command_line launcher_exit launcher_markers launcher_ports machines consensus_calls outer_step phases same_data signals slow_link whose_model
+     launcher_command_line launcher_exit launcher_markers launcher_ports launcher_token
+     machines consensus_calls outer_step phases same_data signals slow_link whose_model
   LONG join_faults launcher_bottleneck launcher_job launcher_steering launcher_supervisor sites
   ALL grpc_clients huge_state shares sites_timing
   NEEDS module:numpy)

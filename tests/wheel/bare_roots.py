@@ -136,7 +136,8 @@ def replace_the_first(user):
     first, *others = start_three(user)
     for launch in (first, *others):
         launch.events("mixed")
-    token = first.line_for_others()[3].partition("@")[0]
+    file = user.home / os.path.relpath(first.join_options()[1], "/home")
+    token = file.read_text().strip()
     member = others[0].says(r"--join (\S+)\n")[1]
     first.kill()
     wrong = user.start(0, "weightmesh", "run", f"--join={token[::-1]}@{member}", "train.py")

@@ -62,7 +62,7 @@ class Portable(unittest.TestCase):
             (self.folder / program.name).write_text(f'#!/bin/sh\nexec {command} "$@"\n')
             (self.folder / program.name).chmod(0o755)
         first = self.launch(self.folder, "--replicas=3")
-        join = first.line_for_others()[2:4]
+        join = first.join_options()
         self.assertIn("libc-2.28.so", "".join(read_process(p, "maps") for p in first.descendants()))
         launches = first, self.launch(DAEMON / "bin", *join), self.launch(BUILD / "bin", *join)
         for launch in launches:

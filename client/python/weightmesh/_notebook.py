@@ -128,12 +128,13 @@ def launch(line: str) -> Job:
     """Takes this process into a job, so that the next `Mesh(model)` is one of its replicas.
 
         job = weightmesh.launch("--replicas 3")   # begins a job, and prints the line for the others
-        job = weightmesh.launch("weightmesh run --join TOKEN@HOST:PORT train.py")   # that line
+        job = weightmesh.launch("--token-file job.token --join HOST")   # or joins one
 
-    `line` has the options of `weightmesh run`; its command is not started. The call starts a
-    daemon, and returns when that has found the job. The daemon ends with this process, or by
-    `job.finish()`. A second call with the same line keeps the job, unless a trainer has finished
-    it. Another line leaves it. One thread at a time may call this.
+    `line` has the options of `weightmesh run`, or is the whole line that the first machine has
+    printed. Its command is not started. The call starts a daemon, and returns when that has found
+    the job. The daemon ends with this process, or by `job.finish()`. A second call with the same
+    line keeps the job, unless a trainer has finished it. Another line leaves it. One thread at a
+    time may call this.
 
     Raises ValueError if the line is wrong, and RuntimeError if the job cannot be entered.
     """

@@ -19,6 +19,13 @@ _SECRET_KINDS = "access|api|auth|hf|hub|huggingface|openai|secret|wandb"
 _SECRET_OPTION = re.compile(
     rf"(password|secret|(^-*|\.)token|({_SECRET_KINDS})[-_.]?(token|key))$", re.IGNORECASE
 )
+# A job's token has 64 hexadecimal digits, but may have lost a few. After "/" it is a file's name.
+_TOKEN = re.compile(r"(?<![/0-9a-f])[0-9a-f]{48,}", re.IGNORECASE)
+
+
+def without_tokens(text: str) -> str:
+    """Replaces whatever looks like the token of a job."""
+    return _TOKEN.sub("***", text)
 
 
 def without_url_secrets(text: str) -> str:

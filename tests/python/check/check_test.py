@@ -110,7 +110,8 @@ class TwoMachines(CheckTest):
             self.assertRegex(rows["second machine"], "^ok: exact mean; .*bit/s .*encrypted")
             self.assertRegex(rows["RDMA"], "^not tested")
             self.assertRegex(rows["GPUDirect"], "^not tested")
-            self.assertNotIn(server.says("--join ([0-9a-f]+)")[1], launch.output())
+            self.assertNotRegex(str(launch), "[0-9a-f]{64}")
+        self.assertEqual(list(self.state.rglob("*.token")), [])
         self.assert_nothing_stays()
 
     def test_rdma_is_tried_if_both_have_it(self):
@@ -140,7 +141,7 @@ class TwoMachines(CheckTest):
     def test_a_wrong_token_fails_and_a_machine_that_stays_alone_has_not_tested(self):
         options = "--address=127.0.0.1", "--port=0"
         server = self.start("link", "--serve", *options, "--join-seconds=100")
-        address = server.says(r"--join \w+@(\S+)")[1]
+        address = server.join_options()[3]
         rows = self.rows(self.start("link", f"--join={'ab' * 32}@{address}", *options), code=1)
         self.assertRegex(rows["second machine"], "^FAILED: the token is refused")
         rows = self.rows(self.start("link", "--serve", *options, "--join-seconds=1"), code=0)

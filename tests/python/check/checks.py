@@ -65,8 +65,7 @@ class CheckTest(LauncherTest):
         """Starts the check of the link on two machines, each with further variables of its own."""
         options = "--serve", "--address=127.0.0.1", "--port=0"
         server = self.start("link", *options, **{**variables, **dict(first)})
-        target = server.says(r"weightmesh check --join (\S+)")[1]
-        options = f"--join={target}", "--address=127.0.0.2", "--port=0"
+        options = *server.join_options(), "--address=127.0.0.2", "--port=0"
         return server, self.start("link", *options, **{**variables, **dict(second)})
 
     def mock_rdma(self, daemon=""):

@@ -221,7 +221,7 @@ class Launches(LauncherTest):
 
     def machines(self, **variables):
         first = self.machine(*FIRST, **variables)
-        return first, self.machine("--join", first.says(r"--join (\S+)")[1], **variables)
+        return first, self.machine(*first.join_options(), **variables)
 
     def test_a_job_whose_machines_all_vanish_with_their_disks_resumes_from_the_bucket(self):
         BUCKET.clear()

@@ -47,6 +47,7 @@ class LaunchedExample(DaemonTest):
             **{k: v for k, v in os.environ.items() if not k.startswith(("SLURM", "LOCAL_RANK"))},
             "PYTHONPATH": str(pathlib.Path(weightmesh.__file__).parents[1]),
             "TMPDIR": str(self.folder),
+            "XDG_STATE_HOME": str(self.folder),
             "WEIGHTMESH_PROGRAMS": str(BUILD / "bin"),
         }
         command = sys.executable, "-m", "weightmesh", "run", *words
@@ -88,11 +89,10 @@ class LaunchedExample(DaemonTest):
 
     def test_a_machine_joins_later(self):
         first = self.launch("--replicas=1", *ON_LOOPBACK, *LOGGED, self.log, TRAINER, *ENDLESS)
-        line = first.line_for_others()
+        join = first.join_options()
         self.await_reports(first, self.log, 1, after=5)
         log = self.folder / "late"
-        join = f"--join={line[line.index('--join') + 1]}"
-        late = self.launch(join, "--local=2", *ON_LOOPBACK, *LOGGED, log, TRAINER, *ENDLESS)
+        late = self.launch(*join, "--local=2", *ON_LOOPBACK, *LOGGED, log, TRAINER, *ENDLESS)
         for name, losses in self.await_reports(late, log, 2).items():
             self.assertNotIn(name, reports(self.log))
             self.assertGreater(min(losses), 5)

@@ -33,7 +33,7 @@ class ExampleTest(DaemonTest):
 
     def launch(self, command, folder=None):
         environment = {k: v for k, v in os.environ.items() if not k.startswith("SLURM")}
-        environment["OMP_NUM_THREADS"] = "1"
+        environment.update(OMP_NUM_THREADS="1", XDG_STATE_HOME=str(self.new_folder()))
         if not os.environ.get("WEIGHTMESH_TEST_INSTALLED"):
             command = sys.executable, "-m", *command
             environment["PYTHONPATH"] = f"{CHECKOUT}/client/python:{CHECKOUT}/tests/python"
@@ -92,7 +92,9 @@ class Readme(ExampleTest):
         """The first machine still has the finished checkpoint of the command before."""
         first = self.launch([*first_command[:2], "--address=127.0.0.1", *first_command[2:]])
         printed = first.line_for_others()
-        self.assertEqual(["TOKEN@HOST:PORT" if "@" in x else x for x in printed], second_command)
+        _, file, _, address = first.join_options()
+        shown = [{file: "FILE", address: "HOST:PORT"}.get(x, x) for x in printed]
+        self.assertEqual(shown, second_command)
         other_clone = self.new_folder()
         (other_clone / "train.py").symlink_to(self.clone / "train.py")
         self.assert_one_model(2, first, self.launch(printed, other_clone))

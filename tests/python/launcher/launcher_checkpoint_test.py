@@ -78,13 +78,13 @@ class Checkpoints(LauncherTest):
     def test_the_first_machine_starts_the_others_over(self):
         for words in (), ("--start-over",):
             first = self.launch(*FIRST, *words, *python(SHORT), cwd=self.folder, FILE="a")
-            (place,) = first.says(r"--join (\S+)").groups()
-            other = self.launch("--join", place, *python(SHORT), cwd=self.folder, FILE="b")
+            join = first.join_options()
+            other = self.launch(*join, *python(SHORT), cwd=self.folder, FILE="b")
             for launch in first, other:
                 self.assertEqual(launch.wait(), 0, launch)
                 self.assertEqual(launch.events("begins")[0]["step"], 0)
         self.assertEqual(len(list(self.folder.glob("[ab].job-*-step-9"))), 2)
-        wrong = self.launch("--join", place, "--start-over", *python(SHORT))
+        wrong = self.launch(*join, "--start-over", *python(SHORT))
         self.assert_ends(wrong, 2, "is for the first machine")
 
     def test_a_trainer_with_a_checkpoint_has_a_longer_grace(self):

@@ -54,7 +54,7 @@ class Launches(JobTest):
         launch = self.launch(*options, "-m", "package", *words, cwd=self.folder)
         self.assertEqual(launch.events("ready")[0]["words"][1:], list(words))
         self.assertEqual(
-            launch.line_for_others()[4:], ["--max-restarts", "2", "-m", "package", *words]
+            launch.line_for_others()[6:], ["--max-restarts", "2", "-m", "package", *words]
         )
 
     def test_the_printed_line_hides_the_password_and_the_query_of_a_url(self):
@@ -150,7 +150,7 @@ class Networks(JobTest):
     def test_a_machine_with_only_ipv6_prints_its_address(self):
         setup = "ip address add 2001:db8::5/64 dev wire nodad"
         launch = self.in_network(setup, "--replicas=1", TRAINER)
-        self.assertIn("@[2001:db8::5]:7473", launch.line_for_others()[3])
+        self.assertEqual(launch.join_options()[3], "[2001:db8::5]:7473")
         launch.says("can be reached only by machines with IPv6")
         launch.events("entered")
         join = f"--join={TOKEN}@192.0.2.1", "--join-seconds=1", "true"
@@ -163,7 +163,7 @@ class Networks(JobTest):
         launch = self.in_network(setup, "--replicas=1", "sh", "-c", line, python("")[0])
         launch.says("192.168.1.2 is a private address.* --address")
         port = launch.says(r"port 7473 is in use, so this job uses port (\d+)")[1]
-        launch.says(f"--join \\w+@192.168.1.2:{port} ")
+        launch.says(f"--join 192.168.1.2:{port} ")
 
 
 @needs("program:cc")

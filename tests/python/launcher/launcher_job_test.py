@@ -150,8 +150,7 @@ class Ends(JobTest):
     def test_a_first_machine_that_fails_before_the_start_keeps_the_token_that_it_drew(self):
         go, line = self.folder / "go", (*self.line(0)[1:], TRAINER, "--steps=3")
         first = self.launch(*line, "--fail-at=0", f"--before={go}")
-        invitation = first.line_for_others()[3]
-        second = self.launch(f"--join={invitation}", *self.line(1)[2:], TRAINER, "--steps=3")
+        second = self.launch(*first.join_options(), *self.line(1)[2:], TRAINER, "--steps=3")
         second.events("ready")
         go.touch()
         self.assert_ends(first, 1)

@@ -2,11 +2,13 @@
 
 The launcher, `weightmesh run`, starts a daemon and the user's trainers on one machine. It consists
 of two processes, so that either can clean up if the other is killed. The *first* machine opens a
-job, and prints the command (*line*) by which others join. That line holds the secret *token*, from
-which the TLS certificates are derived. A *cure* is the part of a message that says what to change.
+job, and prints the command (*line*) by which others join. That line names the file with the secret
+*token*, from which the TLS certificates are derived.
+A *cure* is the part of a message that says what to change.
 Other test files reuse LauncherTest.
 """
 
+import functools
 import json
 import os
 import pathlib
@@ -69,12 +71,18 @@ class LauncherTest(DaemonTest):
         self.temporary = self.folder / "tmp"
         self.temporary.mkdir()
 
+    @functools.cached_property
+    def state(self):
+        """The folder below which the first machine leaves the file with a new token."""
+        return self.new_folder()
+
     def environment(self, **variables):
         return {
             **{k: v for k, v in os.environ.items() if not re.search("(?i)^SLURM|^RANK|_proxy$", k)},
             "PYTHONPATH": str(pathlib.Path(weightmesh.__file__).parents[1]),
             "PYTHONDONTWRITEBYTECODE": "1",
             "TMPDIR": str(self.temporary),
+            "XDG_STATE_HOME": str(self.state),
             "WEIGHTMESH_PROGRAMS": str(BUILD / "bin"),
             **variables,
         }
@@ -170,7 +178,7 @@ class Jobs(LauncherTest):
         second = self.weightmesh(*line[1:])
         run_id = second.events("mixed")[0]["run_id"]
         first.kill()
-        token = line[line.index("--join") + 1].partition("@")[0]
+        token = first.token()
         member = second.says(r"--join (\S+)\n")[1]
         third = self.launch(f"--join={token}@{member}", TRAINER)
         (mixed,) = third.events("mixed")

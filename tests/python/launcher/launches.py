@@ -86,7 +86,15 @@ class Launch:
 
     def line_for_others(self):
         """Returns the command that the launcher prints for the other machines to join with."""
-        return shlex.split(self.says(r"^    (weightmesh run .*)\n")[1])
+        return shlex.split(self.says(r"^    (weightmesh (?:run|check) .*)\n")[1])
+
+    def join_options(self):
+        """Returns --token-file and --join from that command, with their values."""
+        return self.line_for_others()[2:6]
+
+    def token(self):
+        """Returns the token in the file that the printed command names."""
+        return pathlib.Path(self.join_options()[1]).read_text().strip()
 
     def events(self, name, count=1):
         """Waits for so many lines of JSON with that event, and returns all of them."""

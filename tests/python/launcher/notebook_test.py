@@ -72,7 +72,7 @@ class Notebook(JobTest):
         self.cell(f"{joins}while True: mesh.step()", "KeyboardInterrupt", stop_at="origin")
         children = self.children()
         self.assertEqual(len(children), 2)
-        self.assertNotIn(line[3][:64], "".join(read_process(pid, "cmdline") for pid in children))
+        self.assertNotIn(first.token(), "".join(read_process(pid, "cmdline") for pid in children))
         origin = f"origin {first.events('mixed')[-1]['origin']}"
         self.assertIn(origin, self.cell(joins.replace("zeros", "ones")))
         self.assertEqual(self.children(), children)
@@ -80,7 +80,7 @@ class Notebook(JobTest):
         self.kernel.restart_kernel()
         eventually(lambda: not any(map(lives, children)), lambda: children)
         self.connect()
-        self.cell(f"weightmesh.launch({line[3]!r})")
+        self.cell(f"weightmesh.launch('{first.token()}@{line[5]}')")
         self.assertIn(origin, self.cell(TRAINS.replace("zeros", "ones")))
 
     def test_a_killed_kernel_leaves_nothing_although_its_fork_lives(self):
@@ -109,11 +109,12 @@ class Notebook(JobTest):
     def test_the_first_machine_keeps_its_job_until_that_has_ended(self):
         def begin():
             said = self.cell(f"job = weightmesh.launch({shlex.join(FIRST)!r})")
-            return re.search(r"--join (\S+) train.py", said)[1]
+            self.assertNotRegex(said, "[0-9a-f]{64}")  # the notebook's file keeps this output
+            return re.search(r"weightmesh run (.*) train.py", said)[1]
 
         invitation = begin()
         self.assertEqual(begin(), invitation)
-        other = self.launch("--join", invitation, TRAINER, "--steps=5")
+        other = self.launch(*invitation.split(), TRAINER, "--steps=5")
         self.cell(f"{TRAINS}for _ in mesh.until(5): mesh.step()")
         self.assert_ends(other, 0)
         eventually(lambda: begin() != invitation, other.errors)  # the daemon tells it by its tick

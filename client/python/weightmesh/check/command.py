@@ -10,15 +10,16 @@ With two machines, the first runs `check --serve`, and the second joins it with 
 
 from __future__ import annotations
 
+import contextlib
 import os
 import re
-import shlex
 import signal
 import socket
 import time
+from pathlib import Path
 
 from .._secrets import without_url_secrets
-from ..launcher import addresses, ports
+from ..launcher import addresses, invitation, ports
 from ..launcher.addresses import Address
 from ..launcher.folder import PrivateFolder
 from ..launcher.job_token import Token
@@ -43,11 +44,12 @@ def run_checks(request: Request) -> int:
     settings = _make_settings(request)
     seconds = max(_SECONDS_MAX, settings.join_seconds + _LINK_SECONDS)
     folder = PrivateFolder()
-    try:
+    with contextlib.ExitStack() as clean_up:
+        clean_up.callback(folder.remove)
+        if request.is_open and not request.members:
+            _invite(request, settings, folder.path, clean_up)
         settings.write(folder.path)
         report, was_interrupted = scheduler.run_all(folder.path, began + seconds)
-    finally:
-        folder.remove()
     print(f"\n{render(_without_secrets(report, settings), time.monotonic() - began)}", flush=True)
     if was_interrupted:
         return 128 + signal.SIGINT
@@ -55,7 +57,7 @@ def run_checks(request: Request) -> int:
 
 
 def _make_settings(request: Request) -> Settings:
-    """With a second machine it also chooses our address. The first machine prints it."""
+    """With a second machine it also chooses our address."""
     token = request.token or Token.draw()
     settings = Settings(token.digits, request.daemon_options)
     if not request.is_open:
@@ -64,10 +66,8 @@ def _make_settings(request: Request) -> Settings:
     port = next(ports.ports_to_try(request, hosts, token, former=0))
     public_port = request.address.port if request.address and request.address.port else port
     advertise = Address(hosts.advertised, public_port)
-    if not request.members:
-        if reach := ports.describe_reach(request, hosts):
-            say(reach)
-        _print_join_line(request, token, advertise)
+    if not request.members and (reach := ports.describe_reach(request, hosts)):
+        say(reach)
     return settings._replace(
         has_second_machine=True,
         seed=str(request.members[0]) if request.members else "",
@@ -77,15 +77,19 @@ def _make_settings(request: Request) -> Settings:
     )
 
 
-def _print_join_line(request: Request, token: Token, address: Address) -> None:
-    """Prints the command for the second machine.
-
-    A token that the user has given may belong to a training job, so only a new one is printed.
-    """
-    how = "with the same token" if request.token else "and keep the token out of bug reports"
-    target = str(address) if request.token else f"{token.digits}@{address}"
-    line = shlex.join(["weightmesh", "check", "--join", target])
-    say(f"run this on the second machine within {request.join_seconds} s, {how}:\n\n    {line}\n")
+def _invite(
+    request: Request, settings: Settings, folder: Path, clean_up: contextlib.ExitStack
+) -> None:
+    """Prints the command for the second machine. A new token's file lasts until `clean_up`."""
+    if request.token is not None:
+        handover = invitation.of_known_token(request.token_file)
+    else:
+        handover = invitation.of_new_token(Token(settings.token, "the settings"), folder)
+        if handover.file is not None:
+            clean_up.callback(Path(handover.file).unlink, missing_ok=True)
+    line = handover.command("check", ["--join", settings.advertise])
+    seconds = request.join_seconds
+    say(f"run this on the second machine within {seconds} s ({handover.advice}):\n\n    {line}\n")
 
 
 def _without_secrets(report: Report, settings: Settings) -> Report:

@@ -9,10 +9,8 @@ from __future__ import annotations
 
 import contextlib
 import os
-import shlex
 
-from .._secrets import without_command_secrets
-from . import job_token, ports, slurm
+from . import invitation, join_command, ports, slurm
 from .addresses import CONTROL_PORT
 from .member import Joined, Member
 from .messages import say
@@ -46,30 +44,14 @@ def announce(request: Request, member: Member, joined: Joined) -> None:
 
 
 def join_line(request: Request, member: Member, node: Node) -> str:
-    """The command for the other machines. It has the token only if we have generated that."""
-    file = str(member.join_files.kept) if member.join_files else request.token_file
-    options = ["--join", str(node.address)]
-    if file is not None:
-        how = "with a copy of the token's file"
-        options = ["--token-file", file, *options]
+    """The message with the command for the other machines."""
+    if member.join_files:
+        handover = invitation.of_known_token(str(member.join_files.kept))
     elif request.token is not None:
-        how = f"with the same {job_token.VARIABLE}"
+        handover = invitation.of_known_token(request.token_file)
     else:
-        how = "keep the token secret"
-        options = ["--join", f"{member.token.digits}@{node.address}"]
-    if request.local > 1:
-        options += ["--local", str(request.local)]
-    if request.ddp:
-        options += request.ddp.options()
-    if request.ranks:
-        options.append("--ranks")
-    if request.restarts_max > 0:
-        options += ["--max-restarts", str(request.restarts_max)]
-    command = without_command_secrets(request.command)
-    if command != list(request.command):
-        how += "; fill in the ***"
-    line = shlex.join(["weightmesh", "run", *options, *command])
-    return f"on each other machine ({how}):\n\n    {line}\n"
+        handover = invitation.of_new_token(member.token, member.folder)
+    return join_command.describe(request, node.address, member.token, handover, os.environ)
 
 
 def describe_training(joined: Joined) -> list[str]:

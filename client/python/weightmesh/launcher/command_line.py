@@ -13,8 +13,9 @@ from __future__ import annotations
 import argparse
 import functools
 import re
-from typing import Callable, Sequence
+from typing import Callable, NoReturn, Sequence
 
+from .._secrets import without_tokens
 from ..ddp import plan
 from . import inner_flags, job_token, torchrun_flags
 from .addresses import CONTROL_PORT
@@ -37,13 +38,20 @@ _EXAMPLES = """examples:
   weightmesh run --ddp --nnodes 3 --nproc-per-node 8 train.py   a torchrun script, unchanged
   weightmesh run --local 4 train.py               four replicas on this machine
   weightmesh run --replicas 3 train.py            first machine; prints the line for the others
-  weightmesh run --join TOKEN@HOST:PORT train.py  every other machine, now or later
+  WEIGHTMESH_TOKEN=... weightmesh run --join HOST train.py  every other machine, now or later
   srun --no-kill -K0 --wait=0 weightmesh run train.py       Slurm: one replica for each task
 
 The exit code is that of the first trainer that fails, or 128 + the signal that has ended it.
 The launcher's own are 1: it has failed, 2: wrong usage, 126 and 127: the command cannot start,
 and 80: the job is over or stopped, or this machine is evicted, so a supervisor should not start
 this line again."""
+
+
+class _Parser(argparse.ArgumentParser):
+    """Hides tokens in usage errors, which quote arguments. Subcommands get this class, too."""
+
+    def error(self, message: str) -> NoReturn:
+        super().error(without_tokens(message))
 
 
 def _number_up_to(most: int, least: int = 1) -> Callable[[str], int]:
@@ -87,8 +95,9 @@ def _add_run_options(run: argparse.ArgumentParser) -> None:
     )
     add(
         "--join",
-        metavar="[TOKEN@]HOST:PORT",
-        help="join the job through any of its machines; commas separate several",
+        metavar="HOST[:PORT]",
+        help="join the job through any of its machines; commas separate several. TOKEN@HOST also "
+        "gives the token, but other users can see it in ps",
     )
     add("--token-file", metavar="FILE", help=f"holds the token [{job_token.VARIABLE}]")
     add(
@@ -187,7 +196,7 @@ def _add_check_options(check: argparse.ArgumentParser) -> None:
     add = check.add_argument
     role = check.add_mutually_exclusive_group().add_argument
     role("--serve", action="store_true", help="also try a second machine; prints the line for it")
-    role("--join", metavar="[TOKEN@]HOST:PORT", help="be the second machine of a check")
+    role("--join", metavar="HOST[:PORT]", help="be the second machine of a check")
     add(
         "--token-file", metavar="FILE", help=f"holds the token [{job_token.VARIABLE}, or a new one]"
     )
@@ -211,7 +220,7 @@ def _add_check_options(check: argparse.ArgumentParser) -> None:
 
 def parse(arguments: Sequence[str], version: str) -> argparse.Namespace:
     """Parses any subcommand. argparse exits on wrong usage, --help or --version."""
-    parser = argparse.ArgumentParser(prog="weightmesh", allow_abbrev=False)
+    parser = _Parser(prog="weightmesh", allow_abbrev=False)
     parser.add_argument("--version", action="version", version=f"weightmesh {version}")
     actions = parser.add_subparsers(dest="action", required=True)
     about = "Runs a training script with a daemon of its own."

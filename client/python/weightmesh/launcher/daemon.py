@@ -10,6 +10,7 @@ release of the package.
 
 from __future__ import annotations
 
+import functools
 import os
 import re
 import socket
@@ -61,7 +62,10 @@ class Daemon:
         """
         self._notify_path.unlink(missing_ok=True)
         environment = {**options.pop("env", os.environ), "NOTIFY_SOCKET": str(self._notify_path)}
-        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as notify, self.log.open("ab") as log:
+        # The log names the job and its machines, which other users must not learn.
+        private = functools.partial(os.open, mode=0o600)
+        notify = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
+        with notify, open(self.log, "ab", opener=private) as log:
             notify.bind(str(self._notify_path))
             options.setdefault("stdin", subprocess.DEVNULL)
             options.update(env=environment, stdout=log, stderr=log)

@@ -20,7 +20,7 @@ import sys
 
 from .._notebook import AGAIN, FINISH, LINE_VARIABLE, READY, STOP
 from .._version import VERSION
-from . import command_line, job_token
+from . import command_line, job_token, join_command
 from .announcements import join_line
 from .folder import PrivateFolder
 from .launch import Launch
@@ -44,6 +44,9 @@ class _KernelLaunch(Launch):
         job, node = member.job, joined.node
         reported_failure = ""  # the last failure of another machine that was printed
         variables = {**member.variables(joined), "WEIGHTMESH_REPLICA_PREFIX": member.replica_prefix}
+        # The line may have set these. The request's own values come last, and so win.
+        of_line = {name: os.environ[name] for name in join_command.VARIABLES if name in os.environ}
+        variables = {**of_line, **variables}
         say(json.dumps(variables), speaker=READY)
         while STOP not in (received := signals.wait(_WATCH_SECONDS)):
             job.poll()
@@ -69,7 +72,12 @@ class _KernelLaunch(Launch):
 
 def _read(line: str) -> Request:
     """Parses the argument of launch(), which may be a whole `weightmesh run` command."""
-    words = shlex.split(re.sub(r"^[\s!]*weightmesh\s+run\s", "", line))
+    words = shlex.split(re.sub(r"^[\s!]*", "", line))
+    while words and words[0].partition("=")[0] in (job_token.VARIABLE, *join_command.VARIABLES):
+        name, _, value = words.pop(0).partition("=")
+        os.environ[name] = value
+    if words[:2] == ["weightmesh", "run"]:
+        del words[:2]
     if words and re.match(r"\w*@", words[0]):  # a bare TOKEN@HOST:PORT
         words.insert(0, "--join")
     options = command_line.parse(["run", *words], VERSION)

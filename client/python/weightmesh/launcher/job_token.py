@@ -1,7 +1,7 @@
 """The token: the secret that all machines of one training job share.
 
 The first machine's `weightmesh run` generates it, or the user does with `weightmesh token`. The
-other machines get it in --join, in a file or in an environment variable. The job's certificate
+other machines get it in a file, in an environment variable or in --join. The job's certificate
 authority is derived from it (ctl.py), so whoever has it can join the job.
 
 People copy tokens by hand, so reading one tolerates what editors and shells add around it.
@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import codecs
 import hashlib
+import os
 import re
 import secrets
 
@@ -61,3 +62,14 @@ class Token:
     def run_id(self) -> str:
         """The job's public name. The token cannot be derived from it."""
         return "job-" + hashlib.sha256(f"run id {self.digits}".encode()).hexdigest()[:12]
+
+
+def remove_from_environment(token: Token | None) -> None:
+    """Keeps the token from this process's children. Experiment trackers log a script's variables.
+
+    Programs such as sudo also copy their whole command line into a variable.
+    """
+    os.environ.pop(VARIABLE, None)
+    for name, value in os.environ.items():
+        if token is not None and "weightmesh" in value:
+            os.environ[name] = re.sub(token.digits, "***", value, flags=re.IGNORECASE)

@@ -11,6 +11,7 @@ Errors are printed as one message without a traceback, and become exit codes.
 from __future__ import annotations
 
 import os
+import stat
 import sys
 from pathlib import Path
 from typing import Callable
@@ -22,19 +23,27 @@ from .folder import PrivateFolder
 from .guard import run_guarded
 from .job_token import Token
 from .launch import Launch
-from .messages import report_error
+from .messages import is_terminal, report_error
 from .programs import Programs
 from .request import Request, make_check_request, make_request
 from .signals import ignore_until_exit
 from .status import show_status, watch_status
 from .trainers import resolve_command
 
+_STDOUT = 1
 
-def _write_token(path: str | None) -> None:
-    """Prints a new token, or writes it to a new file that only the user can read."""
-    if path is None:
-        print(Token.draw().digits)
-        return
+
+def _print_token() -> None:
+    """Prints a new token. If the output goes into a file, that file is made private first."""
+    if os.isatty(_STDOUT) and not is_terminal(_STDOUT):
+        raise ValueError("a notebook would save the token: name a file, as in `token job.token`")
+    if stat.S_ISREG(os.fstat(_STDOUT).st_mode):
+        os.fchmod(_STDOUT, 0o600)
+    print(Token.draw().digits)
+
+
+def _write_token(path: str) -> None:
+    """Writes a new token to a new file that only the user can read."""
     try:
         descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
     except FileExistsError:
@@ -57,8 +66,16 @@ def _start_again_without(token: Token) -> None:
     os.execve(words[0], words, {**os.environ, job_token.VARIABLE: token.digits})
 
 
+def _hide_token(request: Request) -> None:
+    """Takes the token out of this process's command line, and out of its children's environment."""
+    if request.token is not None and request.shows_token:
+        _start_again_without(request.token)
+    job_token.remove_from_environment(request.token)
+
+
 def _run(request: Request) -> int:
     """Does `weightmesh run`, and returns its exit code."""
+    _hide_token(request)
     if request.ddp is not None and request.socket is not None:
         # A daemon is already running. So this process becomes the agent that starts the ranks.
         agent = request.ddp.agent(resolve_command(request.command))
@@ -67,9 +84,6 @@ def _run(request: Request) -> int:
             "WEIGHTMESH_REPLICAS_MIN": str(request.replicas),
         }
         os.execve(agent[0], agent, {**slurm.hide_tasks(os.environ), **variables})
-    if request.token is not None and request.shows_token:
-        _start_again_without(request.token)
-    os.environ.pop(job_token.VARIABLE, None)  # no child needs it
     # Fail early if the command does not exist. A Slurm task checks that later, so that the other
     # tasks learn of its failure.
     if request.slurm is None:
@@ -80,8 +94,7 @@ def _run(request: Request) -> int:
 
 
 def _check(request: Request) -> int:
-    if request.token is not None and request.shows_token:
-        _start_again_without(request.token)
+    _hide_token(request)
     return run_checks(request)
 
 
@@ -89,7 +102,10 @@ def _act() -> int:
     """Runs the subcommand on the command line, and returns its exit code."""
     options = command_line.parse(sys.argv[1:], VERSION)
     if options.action == "token":
-        _write_token(options.file)
+        if options.file is None:
+            _print_token()
+        else:
+            _write_token(options.file)
         return 0
     if options.action in ("check", "doctor"):
         return _check(make_check_request(options, os.environ))

@@ -58,7 +58,7 @@ class Member:
     def __init__(self, request: Request, programs: Programs, folder: Path) -> None:
         self._request = request
         self._programs = programs
-        self._folder = folder
+        self.folder = folder  # private to this launch
         self.join_files = JoinFiles(request.slurm, request.command) if request.slurm else None
         self.token = request.token or Token.draw()
         self.end_marker = EndMarker(request.token_file, self.token, request.is_first)
@@ -84,7 +84,7 @@ class Member:
         members = self._find_members(earlier)
 
         # Probe those members with a certificate derived from the token, and choose our address.
-        ctl = Ctl(self._programs.ctl, self._folder / "tls", self.token)
+        ctl = Ctl(self._programs.ctl, self.folder / "tls", self.token)
         handshakes = Handshakes(ctl.user_certificate)
         rendezvous = Rendezvous(members, handshakes, request.join_seconds) if members else None
         replicas = rendezvous.replicas if rendezvous else request.replicas or request.local
@@ -114,7 +114,7 @@ class Member:
         options += [f"--seed={member}" for member in members]
         former_port = earlier.address.port if earlier and request.is_first else 0
         free = ports.ports_to_try(request, hosts, self.token, former_port)
-        node = Node(self._programs.daemon, self._folder, request, hosts, free, options, self.job)
+        node = Node(self._programs.daemon, self.folder, request, hosts, free, options, self.job)
         self.node = node
 
         # Wait until it has found the job. Slurm's task 0 tells the other tasks where to look.

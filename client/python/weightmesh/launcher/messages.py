@@ -12,6 +12,8 @@ import os
 import signal
 from typing import Callable
 
+from .._secrets import without_tokens
+
 # The exit code if the job is over or stopped. It tells a supervisor such as systemd not to restart
 # the command. Programs rarely use this number.
 JOB_IS_OVER = 80
@@ -40,9 +42,19 @@ def say(text: str, speaker: str = "weightmesh") -> None:
         _write(f"{speaker}: {text}\n".encode(errors="backslashreplace"))
 
 
+def is_terminal(descriptor: int) -> bool:
+    """Whether the stream goes to a screen, so that what is printed there is not stored.
+
+    A notebook gives the commands of its cells a pseudo-terminal, but saves their output. Jupyter
+    sets the first of the two variables below, and its kernel sets the second in any front end.
+    """
+    is_in_notebook = "JPY_PARENT_PID" in os.environ or "inline" in os.environ.get("MPLBACKEND", "")
+    return os.isatty(descriptor) and not is_in_notebook
+
+
 def report_error(error: Exception) -> int:
     """Prints the error, and returns the launcher's exit code. A ValueError is wrong usage."""
-    say(str(error))
+    say(without_tokens(str(error)))  # it may quote a misplaced argument
     if isinstance(error, Stop):
         return error.exit_code
     return 2 if isinstance(error, ValueError) else 1

@@ -13,6 +13,7 @@ from __future__ import annotations
 import argparse
 import dataclasses
 import os
+import re
 from typing import Mapping
 
 from ..ddp import plan
@@ -71,6 +72,9 @@ def make_request(options: argparse.Namespace, environment: Mapping[str, str]) ->
     command = read_command(options)
     if not command:
         raise ValueError("the command is missing, as in: weightmesh run --local 4 train.py")
+    # The script would show that token in its command line, and probably in an error.
+    if re.search(r"(?i)\0--join[=\0][0-9a-f]{64}@", "\0".join(command)):
+        raise ValueError("--join is an option of the launcher: put it before the command")
     task = SlurmTask.find(environment)
     has_join = options.join is not None  # the user has typed --join
     # Under --ddp all machines may have --nnodes, as they do with torchrun.
@@ -88,8 +92,8 @@ def make_request(options: argparse.Namespace, environment: Mapping[str, str]) ->
         )
     if joins and token is None:
         raise ValueError(
-            "--join needs the job's token: write TOKEN@HOST:PORT as the first machine has printed "
-            f"it, or give --token-file, or set {job_token.VARIABLE}"
+            f"--join needs the job's token: set {job_token.VARIABLE} or give --token-file, as in "
+            "the line that the first machine has printed"
         )
     if joins and options.start_over:
         raise ValueError("--start-over is for the first machine, and holds for all: omit it here")
