@@ -2,7 +2,7 @@
 weightmesh_python_tests(QUICK curves ddp_rules folder launched_example library pages)
 weightmesh_python_tests(
   QUICK checkpoint_file counting course epochs exact_mean global_model saver local_steps mesh own_checkpoint
-        progress recorded reports restart steering streaming transfer trees writes
+        privacy progress recorded reports restart steering streaming transfer trees writes
   CI daemon_name global_daemons job launched_slow_link launcher launcher_checkpoint launcher_networks launcher_output
      launcher_command_line launcher_exit launcher_markers launcher_ports launcher_token
      machines consensus_calls outer_step phases same_data signals slow_link whose_model
@@ -16,7 +16,8 @@ weightmesh_python_tests(
   LONG chaos ddp_faults examples launcher_findings launcher_torchrun tutorial undoing
   ALL chaos_accuracy libtorch
   NEEDS module:numpy module:torch)
-weightmesh_python_tests(CI check ddp_commands ddp_differential ddp_lost_machine ddp_master_copies ddp_undone_syncs
+weightmesh_python_tests(CI check ddp_commands ddp_differential ddp_lost_machine ddp_master_copies ddp_privacy
+     ddp_undone_syncs
   LONG ddp_unusual ALL ddp_differential_sweep NEEDS module:numpy module:torch)
 weightmesh_python_tests(LONG notebook NEEDS module:numpy module:ipykernel)
 weightmesh_python_tests(CI bucket NEEDS module:numpy module:s3fs module:moto)

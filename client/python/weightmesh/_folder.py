@@ -27,6 +27,8 @@ import time
 from pathlib import Path
 from typing import Any, Callable, Iterator
 
+from ._permissions import Permissions, create_file
+
 _BEAT_SECONDS = 1.0  # the interval of the heartbeat
 # A holder whose heartbeat was seen this recently counts as alive without a new wait.
 _FRESH_SECONDS = 3.0
@@ -205,7 +207,9 @@ def is_locked(path: Path) -> bool | None:
 def write_json(path: Path, value: object, holder: int = 0) -> None:
     """Atomically replaces a small JSON file. Concurrent writers must pass different `holder`s."""
     draft = path.with_name(f"{path.name}.{holder}")
-    draft.write_text(json.dumps(value))
+    draft.unlink(missing_ok=True)
+    with create_file(draft, Permissions.of(path)) as file:
+        file.write(json.dumps(value).encode())
     draft.replace(path)
 
 

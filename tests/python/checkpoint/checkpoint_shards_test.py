@@ -66,6 +66,25 @@ class Shards(GroupsTest):
             read_checkpoint(self.path, model)
         self.assertEqual(values(model), {-1})
 
+    def test_a_private_folder_and_private_files_stay_so(self):
+        def modes():
+            files = {file.stat().st_mode & 0o777 for file in self.path.iterdir()}
+            return self.path.stat().st_mode & 0o777, files
+
+        def make_private():
+            self.path.chmod(0o750)
+            for file in self.path.iterdir():
+                file.chmod(0o600)
+
+        def work(group, rank):
+            self.write(1)
+            on_first_rank(make_private)
+            self.write(2)
+            self.assert_holds(2)
+            self.assertEqual(modes(), (0o750, {0o600}))
+
+        self.run_groups(work, groups=1)
+
     def test_the_record_of_the_course_comes_back(self):
         def work(group, rank):
             write_checkpoint(self.path, sharded(1), at_step(1, {}, {"warm_up": 1000}), since=0.0)

@@ -13,6 +13,7 @@ from unittest import mock
 from launcher.jobs import JOB_IS_OVER, JobTest
 from launcher.launcher_test import TOKEN
 from launcher.launches import eventually
+from machine import needs
 
 from weightmesh.launcher.addresses import Address
 from weightmesh.launcher.job_token import Token
@@ -60,7 +61,7 @@ class EndedJob(JobTest):
         for launch in self.start(0, "--steps=3"), second:
             self.assert_ends(launch, 0)
 
-    @unittest.skipUnless(os.getuid() == 0, "needs root")
+    @needs("other-users")
     def test_the_marker_of_a_stranger_ends_nothing(self) -> None:
         self.folder.chmod(0o1777)
         self.marker.write_text(RUN_ID)
@@ -96,7 +97,7 @@ class SharedFolders(JobTest):
         files.withdraw("task 0 has failed")
         self.assertEqual(self.precious.read_text(), "a thesis\n")
 
-    @unittest.skipUnless(os.getuid() == 0, "needs root")
+    @needs("other-users")
     def test_the_file_of_a_stranger_does_not_hide_that_of_task_0(self) -> None:
         foreign = self.folder / ".weightmesh-job.step.task-1.0"
         foreign.write_text(f"{'11' * 32}@b:2\n")

@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Callable, ContextManager
 
 from .._folder import FolderLock, is_locked, lock, lock_domain
+from .._permissions import Permissions, create_file
 
 # How long to wait for the writer lock before taking it by force. Its holder may be suspended.
 _LOCK_WAIT_SECONDS_MAX = 30
@@ -38,20 +39,28 @@ class Draft:
 
     The writer keeps its draft locked. Each new Draft removes the drafts of writers that have died.
 
+    `permissions` returns those that the new content must have, or None for the defaults. It is
+    asked again at the commit, because the user may change the original during a long write.
+
     Always call `close` at the end, also after `commit`.
     """
 
-    def __init__(self, path: Path, is_folder: bool = False) -> None:
+    def __init__(
+        self, path: Path, permissions: Callable[[], Permissions | None], is_folder: bool = False
+    ) -> None:
         self._path = path
+        self._permissions = permissions
         self._is_folder = is_folder
         make_folders(path.parent)
         self.location = _draft_name(path)
         with writer_lock(path):
             _remove_abandoned_drafts(path)
             if is_folder:
-                self.location.mkdir()
-            held = self.location / _HOLDER if is_folder else self.location
-            self._file = open(held, "xb")  # noqa: SIM115
+                # The files in it have default permissions at first, so it is closed until `commit`.
+                self.location.mkdir(0o777 if permissions() is None else 0o700)
+                self._file = create_file(self.location / _HOLDER, None)
+            else:
+                self._file = create_file(self.location, permissions())
             lock(self._file.fileno())
 
     def write(self, data: bytes) -> int:
@@ -67,6 +76,8 @@ class Draft:
         fsynced the files in it.
         """
         self._file.flush()
+        if (permissions := self._permissions()) is not None:
+            permissions.apply(self.location if self._is_folder else self._file.fileno())
         os.fsync(self._file.fileno())
         if self._is_folder:
             _sync_folder(self.location)

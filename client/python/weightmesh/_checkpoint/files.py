@@ -55,6 +55,7 @@ from .entries import (
     whole_header,
 )
 from .locations import Location, read_file, resolved
+from .privacy import permissions_for
 from .upload import Upload
 from .url import StoreError, Url
 
@@ -62,9 +63,14 @@ _ZIP_START = b"PK\x03\x04"
 _DOS_FOLDER = 0x10  # the directory bit in the attributes of a zip member
 
 
-def new_draft(path: Location, cancellation: Cancellation) -> Draft | Upload:
-    """A temporary file or upload that atomically replaces `path` when it is committed."""
-    return Upload(path, cancellation) if isinstance(path, Url) else Draft(path)
+def new_draft(path: Location, named: Location, cancellation: Cancellation) -> Draft | Upload:
+    """A temporary file or upload that atomically replaces `path` when it is committed.
+
+    It is as private as the checkpoint that the user has `named`.
+    """
+    if isinstance(path, Url):
+        return Upload(path, cancellation)
+    return Draft(path, functools.partial(permissions_for, path, named))
 
 
 class ZipCheckpoint(abc.ABC):
@@ -90,7 +96,7 @@ class ZipCheckpoint(abc.ABC):
         def write(target: Location, policy: ReplacePolicy) -> bool:
             if capture.copies:  # a background write does this check off the training thread
                 check_for_nan(path, entries["model"])
-            return self._write(entries, rest.version, target, policy)
+            return self._write(entries, rest.version, target, path, policy)
 
         return write
 
@@ -121,11 +127,17 @@ class ZipCheckpoint(abc.ABC):
         return read_file(path, parse, is_whole=False)
 
     def _write(
-        self, entries: dict[str, Any], version: ModelVersion, path: Location, policy: ReplacePolicy
+        self,
+        entries: dict[str, Any],
+        version: ModelVersion,
+        path: Location,
+        named: Location,
+        policy: ReplacePolicy,
     ) -> bool:
-        """Writes a draft and commits it. Returns False if the write is superseded.
+        """Writes a draft and commits it to `path`. Returns False if the write is superseded.
 
-        That is checked before the slow write, and again just before the commit.
+        That is checked before the slow write, and again just before the commit. `named` is the
+        user's path, for which `path` may be a fallback.
         """
         if _is_folder_or_special(path):
             raise ValueError(f"{path} is a folder or a device. Name a file for the checkpoint")
@@ -133,7 +145,7 @@ class ZipCheckpoint(abc.ABC):
         is_superseded = functools.partial(self._is_superseded, target, version, policy.since)
         if is_superseded():
             return False
-        with contextlib.closing(new_draft(target, policy.cancellation)) as draft:
+        with contextlib.closing(new_draft(target, named, policy.cancellation)) as draft:
 
             def write(data: bytes) -> int:
                 policy.cancellation.check()

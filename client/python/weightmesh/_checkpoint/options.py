@@ -81,7 +81,7 @@ def check_checkpoint_options(
 def _try_write(location: Location, is_sharded: bool) -> None:
     """Does with a small file what a checkpoint will do: write, rename, read, delete and link."""
     trial = location.with_name(f".weightmesh-trial-{secrets.token_hex(6)}")
-    with contextlib.closing(new_draft(trial, Cancellation())) as draft:
+    with contextlib.closing(new_draft(trial, trial, Cancellation())) as draft:
         draft.write(_TRIAL)
         draft.commit(lambda: True)
     try:

@@ -58,6 +58,7 @@ from .entries import (
     restore_entries,
     whole_header,
 )
+from .privacy import permissions_for, permissions_of_shards
 
 _MANIFEST = "weightmesh.json"
 _METADATA = ".metadata"  # written by torch.distributed.checkpoint
@@ -92,7 +93,7 @@ class ShardFolder:
 
     def prepare(self, path: Path, rest: Checkpoint, capture: Capture) -> Write:
         """Returns the write. It uses collectives, so it must run on the training thread."""
-        return lambda target, policy: self._write(cast(Path, target), rest, policy, capture)
+        return lambda target, policy: self._write(cast(Path, target), path, rest, policy, capture)
 
     def version(self, path: Path) -> ModelVersion | None:
         def read() -> ModelVersion | None:
@@ -108,8 +109,13 @@ class ShardFolder:
         with parsing(path):
             return whole_header(path, _read_manifest(path, path), path.stat().st_mtime)
 
-    def _write(self, path: Path, rest: Checkpoint, policy: ReplacePolicy, capture: Capture) -> bool:
-        """Writes and commits the folder. Returns False if the write is superseded."""
+    def _write(
+        self, path: Path, named: Path, rest: Checkpoint, policy: ReplacePolicy, capture: Capture
+    ) -> bool:
+        """Writes and commits the folder. Returns False if the write is superseded.
+
+        `named` is the user's path, for which `path` may be a fallback.
+        """
         path = Path(os.path.realpath(path.parent), path.name)
         ranks = self._ranks
         entries: dict[str, Any] = {}
@@ -122,7 +128,8 @@ class ShardFolder:
                 raise ValueError(f"the folder {path} holds other files. Name a new path")
             if is_superseded():
                 return None
-            drafts.append(Draft(path, is_folder=True))
+            permissions = functools.partial(permissions_for, path, named, is_folder=True)
+            drafts.append(Draft(path, permissions, is_folder=True))
             return drafts[0].location
 
         def finish(files: dict[str, int]) -> bool:
@@ -130,6 +137,9 @@ class ShardFolder:
             header = {name: entries[name] for name in HEADER if name in entries}
             manifest = {**header, "files": files, "outline": to_outline(entries, _describe_tensor)}
             _write_manifest(drafts[0].location, manifest)
+            if (permissions := permissions_of_shards(named)) is not None:
+                for file in drafts[0].location.iterdir():
+                    permissions.apply(file)
             return drafts[0].commit(lambda: policy.is_allowed(path, is_superseded()))
 
         weights, rest = self._contents.to_store(rest)

@@ -32,6 +32,8 @@ from typing import Any, Callable, Dict, List, NamedTuple, Sequence, Union
 
 from .._folder import local_folders
 from ..launcher.messages import say
+from . import copy_permissions
+from .copy_permissions import CopyPermissions
 from .save_record import SaveRecord, ScriptSave, StartInfo, keep_files, recorded_name, stamp_of
 
 # An all-gather of the agents, through JSON. The result is by node rank.
@@ -115,6 +117,8 @@ class CheckpointCopy:
         # The source broadcasts all its recorded files, and the saves that are worth a copy.
         offer, saves = gather(self._make_offer(record, insists) if is_source else None)[source]
         chosen = [ScriptSave(*each) for each in saves]
+        description = gather(copy_permissions.describe(offer) if is_source else None)[source]
+        permissions = CopyPermissions(description)
         # Some scripts save on each machine, which then keeps its own optimizer state.
         own_files: set[str] = set()
         if last is not None and reports[node_rank].has_same_save(reports[source]):
@@ -134,9 +138,13 @@ class CheckpointCopy:
             transfer_id = gather(secrets.randbits(63) + 1)[source]
             if node_rank in nodes:
                 participants = transfer_id, len(nodes)
-                self._copy(files, set(lacking_here), record, participants, chosen[-1].step)
+                wanted, step = set(lacking_here), chosen[-1].step
+                self._copy(files, wanted, permissions, record, participants, step)
         if not is_source and (files or record.received):
             self._update_record(record, job, chosen, offer)
+            # The user may have made an original private since an earlier start copied it.
+            for name in record.received.keys() & offer.keys():
+                permissions.of_file(name).apply(Path(name))
         start, step = reports[source].position
         # The ranks check that the script resumes from `expected_step`. If the source's script opens
         # an `uncopied` file, they request a restart with a copy of it.
@@ -173,6 +181,7 @@ class CheckpointCopy:
         self,
         files: _Offer,
         wanted: set[str],
+        permissions: CopyPermissions,
         record: SaveRecord,
         participants: tuple[int, int],
         step: int,
@@ -185,8 +194,10 @@ class CheckpointCopy:
         from .file_transfer import FileTransfer  # most starts need neither it nor the library
 
         stamps = {name: each for name, each in files.items() if not isinstance(each, str)}
+        for name in wanted.intersection(files):
+            permissions.make_folders(name)
         with contextlib.closing(
-            FileTransfer(stamps, wanted, f"the checkpoint of step {step}")
+            FileTransfer(stamps, wanted, permissions, f"the checkpoint of step {step}")
         ) as transfer:
             transfer.run(*participants, self._poll)
             links = {k: x for k, x in files.items() if isinstance(x, str) and k in wanted}
@@ -274,6 +285,5 @@ def _describe(name: str) -> list[int] | str:
 def _link(name: str, target: str) -> None:
     """Atomically makes `name` a symbolic link to `target`."""
     draft = Path(f"{name}.{secrets.token_hex(6)}")
-    draft.parent.mkdir(parents=True, exist_ok=True)
     draft.symlink_to(target)
     draft.replace(name)

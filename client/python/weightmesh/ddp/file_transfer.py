@@ -10,6 +10,7 @@ So a copy that fails destroys nothing.
 
 from __future__ import annotations
 
+import functools
 import os
 import time
 import zipfile
@@ -22,6 +23,7 @@ from .._native.transfer import Parts, Pieces, Transfer
 from .._native.waiting import Waiting
 from .._options import find_names, make_options
 from ..launcher.messages import say
+from .copy_permissions import CopyPermissions
 from .save_record import stamp_of
 
 _PIECE_BYTES = 1 << 20  # files are read and written in chunks of this size
@@ -37,8 +39,15 @@ class FileTransfer:
     source. The library compares checksums, so a file that has the same bytes already gets no draft.
     """
 
-    def __init__(self, stamps: Mapping[str, list[int]], wanted: set[str], title: str) -> None:
+    def __init__(
+        self,
+        stamps: Mapping[str, list[int]],
+        wanted: set[str],
+        permissions: CopyPermissions,
+        title: str,
+    ) -> None:
         self._stamps, self._wanted, self._title = stamps, wanted, title
+        self._permissions = permissions
         self._names = list(stamps)
         self.drafts: dict[str, Draft] = {}
         self._sinks: list[Pieces] = []
@@ -124,7 +133,8 @@ class FileTransfer:
 
     def _write(self, name: str, size: int) -> Pieces:
         """Yields empty buffers for the library to fill, and appends each to the file's draft."""
-        draft = self.drafts[name] = Draft(Path(name).absolute())
+        permissions = functools.partial(self._permissions.of_file, name)
+        draft = self.drafts[name] = Draft(Path(name).absolute(), permissions)
         for offset in range(0, size, _PIECE_BYTES):
             piece = bytearray(min(_PIECE_BYTES, size - offset))
             yield memoryview(piece)

@@ -6,12 +6,11 @@ lead them to the *agent*, the process that replaces torchrun on this machine.
 
 from __future__ import annotations
 
-import os
-from pathlib import Path
 from typing import Mapping, NamedTuple
 
 from .. import _names, _once
 from ..launcher.addresses import LOOPBACK
+from ..launcher.environments import rank_variables
 from .hub import FOLDER_VARIABLE, NodeInfo
 
 
@@ -30,8 +29,6 @@ def rank_environment(
     """The user's variables in `given` override the defaults, but not the variables of the job."""
     rank = node.node_rank * node.local_world_size + local_rank
     size = node.nnodes * node.local_world_size
-    # Python runs boot/sitecustomize.py at its start, which installs the hooks.
-    paths = str(Path(__file__).with_name("boot")), given.get("PYTHONPATH")
     digits = len(str(node.nnodes - 1))
     of_job = {
         **dict.fromkeys(["RANK", "ROLE_RANK"], rank),
@@ -46,13 +43,13 @@ def rank_environment(
         "TORCHELASTIC_RUN_ID": _names.run_id(),
         "TORCHELASTIC_RESTART_COUNT": agent.restart_count,
         "TORCHELASTIC_USE_AGENT_STORE": True,
-        "PYTHONPATH": os.pathsep.join(filter(None, paths)),
+        **rank_variables(given),
         # If replicas begin with different weights, all take those of the first by name. With
         # this prefix that is node rank 0, as under DDP.
         "WEIGHTMESH_REPLICA_PREFIX": f"{node.node_rank:0{digits}}-{agent.name}",
         FOLDER_VARIABLE: agent.folder,
     }
-    defaults = {"GLOO_SOCKET_IFNAME": "lo", "PYTHONUNBUFFERED": 1, "TORCHELASTIC_MAX_RESTARTS": 0}
+    defaults = {"PYTHONUNBUFFERED": 1, "TORCHELASTIC_MAX_RESTARTS": 0}
     if node.local_world_size > 1:
         # With that folder, a message that all local ranks would print appears only once.
         defaults.update({"OMP_NUM_THREADS": 1, _once.VARIABLE: agent.folder})

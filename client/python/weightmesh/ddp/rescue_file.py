@@ -1,7 +1,8 @@
 """RescueFile: writes the emergency copy of a model under `weightmesh run --ddp`.
 
 That copy may be all that is left of a job. So it is written atomically, goes to a local folder if
-the script's own refuses it, and never replaces a file that somebody else has written.
+the script's own refuses it, and never replaces a file that somebody else has written. Only its
+owner can read it, because the script's own checkpoints may be private, and on another machine.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from .._checkpoint.cancellation import Cancellation
 from .._checkpoint.draft import Draft
 from .._checkpoint.entries import Saved
 from .._folder import local_folders
+from .._permissions import PRIVATE_FILE, Permissions
 from ..launcher.messages import say
 
 
@@ -31,7 +33,8 @@ class RescueFile:
         for path in self._path, local_folders()[-1] / self._path.name:
             try:
                 # A Draft is a temporary file, which replaces `path` on `commit`.
-                with contextlib.closing(Draft(path)) as draft:
+                permissions = functools.partial(self._permissions, path)
+                with contextlib.closing(Draft(path, permissions)) as draft:
                     torch_writer.save(state, draft.write)
                     # From here on the write cannot be cancelled. It raises if it has been.
                     cancellation.commit()
@@ -42,6 +45,10 @@ class RescueFile:
                 _trainer_events.publish_save(str(path), step)  # the launcher tells the user
                 return Saved(step, str(path))
         raise RuntimeError(f"{self._path} is not written: {errors[0]}. Check the disk")
+
+    def _permissions(self, path: Path) -> Permissions:
+        """The user may have changed those of our earlier file."""
+        return (path in self._own_files and Permissions.of(path)) or PRIVATE_FILE
 
     def _move_foreign_file(self, path: Path) -> bool:
         """Moves aside what may be another job's model. Then `path` may always be replaced."""

@@ -139,6 +139,8 @@ def keep_files(names: Iterable[str], record_path: str, folder: str, copies: bool
     """
     places = (Path(record_path).with_name(KEPT_FOLDER) / str(k) for k in itertools.count(1))
     kept = next(each for each in places if not each.exists())
+    # The files may come from folders that kept other users out.
+    kept.mkdir(0o700, parents=True, exist_ok=True)
     for name in names:
         target = kept / name.lstrip(os.sep)
         target.parent.mkdir(parents=True, exist_ok=True)

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 from ._framework_replica import BEST_NAME, FrameworkReplica
+from ._lightning_permissions import keeping_permissions
 
 if TYPE_CHECKING:
     import lightning.pytorch as pl
@@ -44,7 +45,8 @@ def take_best(trainer: pl.Trainer, saver: Any, replica: FrameworkReplica) -> Non
             name = f"{BEST_NAME}-{saver.monitor.replace('/', '-')}{saver.FILE_EXTENSION}"
             saver.best_model_path = os.path.join(saver.dirpath, name)
             saver.best_model_score = torch.tensor(sign * better_score)
-            trainer.save_checkpoint(saver.best_model_path, weights_only=True)
+            with keeping_permissions(trainer):
+                trainer.save_checkpoint(saver.best_model_path, weights_only=True)
     finally:
         module.load_state_dict(last_weights)
 

@@ -22,6 +22,7 @@ import torch
 
 from .._model_version import ModelVersion
 from .._ranks.ranks import Ranks
+from ._lightning_permissions import keeping_permissions
 from ._shared_folder import Notes, SharedFolder
 
 if TYPE_CHECKING:
@@ -86,7 +87,8 @@ class SharedSaver:
         def write() -> Notes | None:
             """Saves, and returns the new notes, or None if the method has found nothing to save."""
             before = note(), saver._last_global_step_saved
-            method(trainer, metrics)
+            with keeping_permissions(trainer):
+                method(trainer, metrics)
             has_changed = (note(), saver._last_global_step_saved) != before
             # The file `last.ckpt` keeps its name, so a save of it may change no attribute.
             has_saved_last = name == "_save_last_checkpoint" and saver.save_last

@@ -30,6 +30,7 @@ import torch
 
 from .._checkpoint.fallbacks import local_locations
 from .._folder import FolderLock, read_json, write_json
+from .._permissions import Permissions, create_folder
 from .._ranks.ranks import Ranks
 from .._secrets import without_url_secrets
 
@@ -153,7 +154,9 @@ class ResumeMarker:
         if any(new.exists() for new in moves.values()):
             raise FileExistsError(f"{aside} holds checkpoints of an earlier job: move it away")
         for path, new in moves.items():
-            new.parent.mkdir(parents=True, exist_ok=True)
+            aside.mkdir(parents=True, exist_ok=True)
+            # A pattern may lead through a subfolder, which may be what keeps other users out.
+            create_folder(new.parent, Permissions.of(path.parent))
             path.rename(new)
         write_json(file, {request: [*labels, self._label]})
         if old:

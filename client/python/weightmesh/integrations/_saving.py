@@ -17,6 +17,7 @@ import sys
 from typing import Any, Callable, Iterator
 
 from .._ranks.ranks import Ranks
+from ._lightning_permissions import keeping_permissions
 
 
 @contextlib.contextmanager
@@ -53,6 +54,11 @@ def save_with_transformers(trainer: Any, ranks: Ranks, save: Callable[[], None])
 
 def save_with_lightning(trainer: Any, ranks: Ranks, path: str) -> None:
     """Runs trainer.save_checkpoint(path) on all ranks."""
+    with keeping_permissions(trainer):
+        _save_together(trainer, ranks, path)
+
+
+def _save_together(trainer: Any, ranks: Ranks, path: str) -> None:
     strategy = trainer.strategy
     # Lightning writes only on global rank 0. If that is on another machine, our first rank does it.
     stands_in = ranks.rank == 0 and not trainer.is_global_zero

@@ -85,6 +85,8 @@ class StopHandler:
                     raise
                 for fallback in local_locations(Path(without_url_secrets(folder))):
                     with contextlib.suppress(Exception):
+                        # The usual folder or bucket may be what keeps other users out.
+                        fallback.mkdir(0o700, parents=True, exist_ok=True)
                         saved = save(str(fallback))
                         cause = without_url_secrets(str(error))
                         _log.error(

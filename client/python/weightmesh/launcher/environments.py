@@ -11,6 +11,8 @@ on it, and then among the trainers of this task:
 
 from __future__ import annotations
 
+import os
+from pathlib import Path
 from typing import Mapping
 
 from . import gpus, slurm
@@ -25,6 +27,21 @@ def _share(devices: list[str], number: int, count: int) -> list[str]:
     If there are fewer GPUs than takers, several takers get the same one.
     """
     return devices[number % len(devices) :: count]
+
+
+def rank_variables(given: Mapping[str, str]) -> dict[str, str]:
+    """The variables for ranks whose process groups stay within this machine: --ranks and --ddp.
+
+    gloo and NCCL do not authenticate their peers, so they listen only on loopback, even if the
+    cluster's settings name another interface. Python runs ddp/boot/sitecustomize.py at its start,
+    which installs our hooks in PyTorch.
+    """
+    paths = str(Path(__file__).parents[1] / "ddp/boot"), given.get("PYTHONPATH")
+    return {
+        "GLOO_SOCKET_IFNAME": "lo",
+        "NCCL_SOCKET_IFNAME": "lo",
+        "PYTHONPATH": os.pathsep.join(filter(None, paths)),
+    }
 
 
 def trainer_environments(
@@ -49,8 +66,9 @@ def trainer_environments(
         shared.setdefault("OMP_NUM_THREADS", str(threads))
     if ranks:
         shared.update(WORLD_SIZE=str(count), LOCAL_WORLD_SIZE=str(count))
-        shared.update(MASTER_ADDR=LOOPBACK, MASTER_PORT=str(try_port(LOOPBACK, 0)))
-        shared.setdefault("GLOO_SOCKET_IFNAME", "lo")
+        port = str(try_port(LOOPBACK, 0))
+        shared.update(MASTER_ADDR=LOOPBACK, MASTER_PORT=port, WEIGHTMESH_STORE_PORT=port)
+        shared.update(rank_variables(shared))
     variable = gpus.variable(common)
     has_gpus_per_trainer = count > 1 and not ranks
     devices = gpus.visible(common) if tasks > 1 or has_gpus_per_trainer else []

@@ -3,6 +3,8 @@
 The agent, which starts the ranks, puts this folder first in PYTHONPATH, so Python runs this file at
 its start. The hooks replace functions of PyTorch. They are installed only when the script imports
 PyTorch itself, because it may set environment variables before that.
+
+The trainers of `weightmesh run --ranks` get this folder too, for the one hook in loopback_store.py.
 """
 
 from __future__ import annotations
@@ -22,6 +24,11 @@ def _load(spec: importlib.machinery.ModuleSpec | None) -> ModuleType:
     module = sys.modules[spec.name] = importlib.util.module_from_spec(spec)
     spec.loader.exec_module(module)
     return module
+
+
+def _load_file(name: str, path: str) -> ModuleType:
+    """Imports one file below the folder `ddp`, so that the package is not imported yet."""
+    return _load(importlib.util.spec_from_file_location(name, os.path.join(_DDP_FOLDER, path)))
 
 
 def _install_hooks(torch: ModuleType) -> None:
@@ -44,8 +51,8 @@ def _run_next_sitecustomize() -> None:
 
 
 if "WEIGHTMESH_DDP_FOLDER" in os.environ:  # the agent sets it for its ranks
-    # Load only this one file, so that the package is not imported yet.
-    _path = os.path.join(_DDP_FOLDER, "imports.py")
-    _imports = _load(importlib.util.spec_from_file_location("_weightmesh_imports", _path))
-    _imports.after_import("torch", _install_hooks)
+    _load_file("_weightmesh_imports", "imports.py").after_import("torch", _install_hooks)
+elif "WEIGHTMESH_STORE_PORT" in os.environ:  # the launcher sets it for --ranks
+    _store = _load_file("_weightmesh_store", "boot/loopback_store.py")
+    _load_file("_weightmesh_imports", "imports.py").after_import("torch", _store.install)
 _run_next_sitecustomize()
