@@ -16,6 +16,7 @@ import signal
 import tempfile
 import time
 import unittest
+import zipfile
 from unittest import mock
 
 import numpy
@@ -97,6 +98,24 @@ class EitherKind:
         self.assert_holds(1)
         bias[1] = -float("inf")
         self.assertTrue(write_checkpoint(self.path, model, at_step(2, {}), since=0))
+
+    def test_diverged_weights_are_neither_written_nor_resumed(self):
+        for value, name in (float("inf"), "infinity"), (float("nan"), "NaN"):
+            model = self.model(2)
+            (model if isinstance(model, dict) else model.state_dict())["0.bias"][1] = value
+            with self.assertRaisesRegex(ValueError, f"0.bias holds {name}.* not written"):
+                write_checkpoint(self.path, model, at_step(2, {}), since=0)
+            with mock.patch("weightmesh._checkpoint.files.check_before_write"):
+                write_checkpoint(self.path, model, at_step(2, {}), since=0)
+            self.assert_refused(f"damaged: 0.bias holds {name}.* lower the learning rate")
+
+    def rewrite(self, change):
+        """Replaces each member of the file by change(its name, its bytes), and a new checksum."""
+        with zipfile.ZipFile(self.path) as archive:
+            members = {name: archive.read(name) for name in archive.namelist()}
+        with zipfile.ZipFile(self.path, "w") as archive:
+            for name, content in members.items():
+                archive.writestr(name, change(name, content))
 
     def test_only_a_later_step_of_this_run_and_of_this_start_is_kept(self):
         since = time.time()
@@ -235,6 +254,24 @@ class Arrays(EitherKind, unittest.TestCase):
     def model(value, width=2):
         shapes = {"0.weight": (width, 2), "0.bias": width}
         return {name: numpy.full(shape, value, numpy.float32) for name, shape in shapes.items()}
+
+    def test_a_false_array_size_is_refused(self):
+        def claim_petabytes(name, content):
+            shape = b"(2,), }" if "bias" in name else b"(), }"
+            false = b"(999999999999999,), }"
+            return content.replace(shape.ljust(len(false)), false) if name == member else content
+
+        for member in "model.0.bias.npy", "step.npy":
+            self.path.unlink(missing_ok=True)
+            self.write(1)
+            self.rewrite(claim_petabytes)
+            self.assert_refused(f"damaged: its array {member[:-4]} claims to have")
+
+    def test_a_real_lack_of_memory_names_the_file(self):
+        self.write(1)
+        lacks = mock.patch("numpy.lib.format.read_array", side_effect=MemoryError)
+        with lacks, self.assertRaisesRegex(MemoryError, "memory to read the checkpoint .*model.pt"):
+            read_checkpoint(self.path, self.model(0))
 
     def test_plain_numpy_reads_it(self):
         self.write(4, state_without_torch())

@@ -42,6 +42,24 @@ class Modules(checkpoint_file_test.EitherKind, unittest.TestCase):
     state = staticmethod(state_with_torch)
     sample = "format_1.pt"
 
+    def test_masks_and_bounds_may_be_infinite(self):
+        def build(value):
+            model = network(1)
+            model.register_buffer("bounds", torch.tensor([-value, value]))
+            model[0].weight.data[0, 0] = -value
+            model[1].weight.requires_grad_(False).fill_(value)
+            return model
+
+        write_checkpoint(self.path, build(float("inf")), at_step(1, {}), since=0)
+        read_checkpoint(self.path, model := build(0.0))
+        assert_same(model.state_dict(), build(float("inf")).state_dict())
+
+    def test_a_false_size_in_the_pickle_is_refused(self):
+        petabytes = b"\x80\x04\x8e" + (1 << 55).to_bytes(8, "little")  # the opcode BINBYTES8
+        self.write(1)
+        self.rewrite(lambda name, content: petabytes if name.endswith("data.pkl") else content)
+        self.assert_refused("damaged: .* claims a size")
+
     def test_plain_pytorch_resumes_from_it(self):
         model = network(3)
         optimizer = torch.optim.Adam(model.parameters(), lr=numpy.float64(0.5))

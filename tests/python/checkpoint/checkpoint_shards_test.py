@@ -85,6 +85,20 @@ class Shards(GroupsTest):
 
         self.run_groups(work, groups=1)
 
+    def test_infinite_weights_are_neither_written_nor_resumed(self):
+        def work(group, rank):
+            model = sharded(1)
+            if rank == 1:
+                model[0].weight.data.to_local().fill_(float("inf"))
+            with self.assertRaisesRegex(ValueError, "0.weight holds infinity.* not written"):
+                write_checkpoint(self.path, model, at_step(1, {}), 0.0)
+            with mock.patch.object(_checkpoint_shards, "check_before_write", return_value=None):
+                write_checkpoint(self.path, model, at_step(1, {}), 0.0)
+            with self.assertRaisesRegex(ValueError, "damaged: 0.weight holds infinity"):
+                read_checkpoint(self.path, sharded(0))
+
+        self.run_groups(work, groups=1)
+
     def test_the_record_of_the_course_comes_back(self):
         def work(group, rank):
             write_checkpoint(self.path, sharded(1), at_step(1, {}, {"warm_up": 1000}), since=0.0)

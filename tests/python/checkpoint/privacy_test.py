@@ -3,6 +3,8 @@
 The tests run under the usual umask 022, with which a new file is readable by all.
 """
 
+from __future__ import annotations
+
 import grp
 import os
 import struct

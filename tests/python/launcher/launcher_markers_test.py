@@ -48,7 +48,7 @@ class EndedJob(JobTest):
     def test_a_machine_that_has_joined_and_waits_for_replicas_ends(self) -> None:
         first, second = (self.start(k, replicas=3) for k in range(2))
         second.events("ready")
-        for pid in first.process.pid, *first.descendants():
+        for pid in (first.process.pid, *first.descendants()):
             os.kill(pid, signal.SIGSTOP)
         self.marker.write_text(RUN_ID)
         self.assert_ends(second, JOB_IS_OVER, MISSED)

@@ -4,6 +4,8 @@ The *line* is that command. On a terminal it has the token in a variable, and ot
 private file.
 """
 
+from __future__ import annotations
+
 import os
 import re
 import shlex

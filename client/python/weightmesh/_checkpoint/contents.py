@@ -33,6 +33,7 @@ class Contents:
     def __init__(self, module: torch.nn.Module) -> None:
         self._module = module
         self.own = module.state_dict()
+        self.trained = {name for name, each in module.named_parameters() if each.requires_grad}
 
     def to_store(self, rest: Checkpoint) -> tuple[Mapping[str, Any], Checkpoint]:
         """Returns the checkpoint's "model" entry, and `rest` with the module's metadata added."""

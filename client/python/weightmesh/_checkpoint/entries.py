@@ -7,8 +7,8 @@ build the errors for files that are damaged or belong to another model.
 Several *replicas* of a model train together in a *run*, and may write to the same path. A *job* is
 one training across all its runs. A ModelVersion names the run and the step, and ranks two models.
 
-A write uses `make_entries` and `check_for_nan`. A read uses `read_header`, `restore_entries` and
-`check_model`, in that order.
+A write uses `make_entries`. A read uses `read_header`, `restore_entries` and `check_model`, in that
+order.
 """
 
 from __future__ import annotations
@@ -17,19 +17,15 @@ import contextlib
 import json
 import os
 import time
-from typing import TYPE_CHECKING, Any, Callable, Container, Iterator, Mapping, NamedTuple
+from typing import Any, Callable, Container, Iterator, Mapping, NamedTuple
 
 from .._job import Job
 from .._model_version import ModelVersion
 from .._secrets import without_url_secrets
 from .._state.extra_state import EXTRA
-from .._state.objects import Split
-from .._state.values import Simplifier, is_array, is_tensor, local_part, restore, tensors_in
+from .._state.values import Simplifier, restore
 from .cancellation import Cancellation
 from .locations import Location
-
-if TYPE_CHECKING:
-    import torch
 
 FORMAT = 1  # the format number that this release writes, and the highest that it reads
 HEADER = ("format", *ModelVersion._fields, "job")  # these can be read without the tensors
@@ -171,32 +167,6 @@ def _version(entries: Mapping[str, Any]) -> ModelVersion:
     )
 
 
-def check_for_nan(path: Location, weights: Mapping[str, Any]) -> None:
-    """Raises ValueError if a weight is NaN, so that a diverged model never replaces a good one."""
-    for name, value in weights.items():
-        if is_tensor(value):
-            # Split unwraps a Tensor subclass into the plain tensors that it contains.
-            has_nan = any(map(_has_nan, tensors_in(Split(local_part(value)).data)))
-        else:
-            # min() propagates NaN
-            has_nan = is_array(value) and value.size > 0 and value.min() != value.min()
-        if has_nan:
-            raise ValueError(
-                f"{name} holds NaN, so the checkpoint {path} is not written, and an earlier one "
-                "stays. The training has diverged: resume with a lower learning rate"
-            )
-
-
-def _has_nan(tensor: torch.Tensor) -> bool:
-    with contextlib.suppress(RuntimeError, TypeError):  # not all types have a sum
-        if tensor.is_floating_point() and not tensor.sum().isnan():  # fast path: one pass, no copy
-            return False
-    try:
-        return bool((tensor.is_floating_point() or tensor.is_complex()) and tensor.isnan().any())
-    except NotImplementedError:  # a quantized subclass has few operators
-        return False
-
-
 def check_model(
     path: Location, saved: Mapping[str, Any], own: Mapping[str, Any], grown: Container[str] = ()
 ) -> None:
@@ -238,8 +208,10 @@ def parsing(path: Location) -> Iterator[None]:
     """Reports errors in the block as a damaged file. zip, pickle and JSON raise many types."""
     try:
         yield
-    except (UnfitCheckpoint, MemoryError, PermissionError):
+    except (UnfitCheckpoint, PermissionError):
         raise
+    except MemoryError as error:  # the file may be intact, so it must not be set aside as damaged
+        raise MemoryError(f"there is not enough memory to read the checkpoint {path}") from error
     except Exception as error:
         raise damaged(path, f"{type(error).__name__}: {error}") from error
 

@@ -28,13 +28,14 @@ import os
 import stat
 import types
 import zipfile
-from typing import IO, Any, Mapping, cast
+from typing import IO, Any, Container, Mapping, cast
 
 from .._model_version import ModelVersion
 from .._state.encoding import decode, to_outline
 from .._state.values import is_array
 from .cancellation import Cancellation
 from .capture import Capture, Capturer, check_room
+from .divergence import check_after_read, check_before_write
 from .draft import Draft
 from .entries import (
     HEADER,
@@ -44,7 +45,6 @@ from .entries import (
     ReplacePolicy,
     UnfitCheckpoint,
     Write,
-    check_for_nan,
     check_model,
     damaged,
     foreign,
@@ -55,6 +55,7 @@ from .entries import (
     whole_header,
 )
 from .locations import Location, read_file, resolved
+from .npy_members import read_array
 from .privacy import permissions_for
 from .upload import Upload
 from .url import StoreError, Url
@@ -78,8 +79,10 @@ class ZipCheckpoint(abc.ABC):
 
     _uses_torch = False
 
-    def __init__(self, weights: Mapping[str, Any]) -> None:
+    def __init__(self, weights: Mapping[str, Any], trained: Container[str] | None = None) -> None:
+        """`trained` names the weights that an optimizer changes; by default all."""
         self._weights = weights
+        self._trained = weights if trained is None else trained
 
     def prepare(self, path: Location, rest: Checkpoint, capture: Capture) -> Write:
         """Takes the snapshot now, and returns the function that writes it on any thread."""
@@ -91,11 +94,11 @@ class ZipCheckpoint(abc.ABC):
         capturer = Capturer(self._uses_torch, capture, streams=self._uses_torch)
         entries = self._completed(make_entries(weights, stored, capturer))
         if not capture.copies:
-            check_for_nan(path, entries["model"])
+            check_before_write(path, entries["model"], self._trained)
 
         def write(target: Location, policy: ReplacePolicy) -> bool:
             if capture.copies:  # a background write does this check off the training thread
-                check_for_nan(path, entries["model"])
+                check_before_write(path, entries["model"], self._trained)
             return self._write(entries, rest.version, target, path, policy)
 
         return write
@@ -223,6 +226,7 @@ class ArrayFile(ZipCheckpoint):
 
     def _assign(self, path: Location, weights: dict[str, Any], rest: Checkpoint) -> None:
         check_model(path, weights, self._weights)
+        check_after_read(path, weights, self._trained)
         for name, value in weights.items():
             self._weights[name][...] = value
 
@@ -250,21 +254,18 @@ class ArrayFile(ZipCheckpoint):
 
     @staticmethod
     def _peek(path: Location, archive: zipfile.ZipFile) -> Any:
-        import numpy
-
         if not {"format.npy", "run_id.npy", "step.npy"} <= set(archive.namelist()):
             raise foreign(path, "it lacks the arrays format, run_id and step")
         return {
-            name: numpy.load(archive.open(f"{name}.npy"), allow_pickle=False).item()
+            name: read_array(path, archive, name).item()
             for name in HEADER
             if f"{name}.npy" in archive.namelist()
         }
 
     def _parse(self, path: Location, file: IO[bytes]) -> Any:
-        import numpy
-
-        with numpy.load(file, allow_pickle=False) as members:
-            return decode(json.loads(members["outline"].item()), {"tensor": members.__getitem__})
+        with zipfile.ZipFile(file) as archive:
+            read = functools.partial(read_array, path, archive)
+            return decode(json.loads(read("outline").item()), {"tensor": read})
 
 
 def _is_folder_or_special(path: Location) -> bool:

@@ -79,7 +79,7 @@ def write_checkpoint(path: LocationLike, model: Model, rest: Checkpoint, since: 
     Returns False and keeps the checkpoint if another replica is ahead: the checkpoint has a later
     version of the same run, and was written after `since`, a value of time.time().
 
-    Raises ValueError if a weight is NaN, TypeError if the state holds what cannot be stored, and
+    Raises ValueError for diverged weights, TypeError if the state holds what cannot be stored, and
     OSError if the disk refuses. The earlier checkpoint then stays.
     """
     location = locate(path)

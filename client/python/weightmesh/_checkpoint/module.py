@@ -28,7 +28,8 @@ from .._model.entries import with_versions
 from .._state.values import tensors_in
 from . import torch_writer
 from .contents import Contents
-from .entries import Checkpoint, foreign
+from .divergence import check_after_read
+from .entries import Checkpoint, damaged, foreign
 from .files import ZipCheckpoint
 from .locations import Location
 
@@ -61,13 +62,14 @@ class ModuleFile(ZipCheckpoint):
 
     def __init__(self, module: torch.nn.Module) -> None:
         self._module, self._contents = module, Contents(module)
-        super().__init__(self._contents.own)
+        super().__init__(self._contents.own, self._contents.trained)
 
     def _to_store(self, rest: Checkpoint) -> tuple[Mapping[str, Any], Checkpoint]:
         return self._contents.to_store(rest)
 
     def _assign(self, path: Location, weights: dict[str, Any], rest: Checkpoint) -> None:
         self._contents.check(path, weights, rest)
+        check_after_read(path, weights, self._trained)
         self._contents.load(path, weights, rest)
 
     def _completed(self, entries: dict[str, Any]) -> dict[str, Any]:
@@ -87,6 +89,8 @@ class ModuleFile(ZipCheckpoint):
             return _OutlineUnpickler(io.BytesIO(archive.read(names["data.pkl"]))).load()
         except (pickle.UnpicklingError, AttributeError, TypeError) as error:
             raise foreign(path, "it holds objects that are not data") from error
+        except MemoryError:  # no tensor is read here
+            raise damaged(path, "one of its values claims a size that it cannot have") from None
 
     def _parse(self, path: Location, file: IO[bytes]) -> Any:
         try:

@@ -41,15 +41,16 @@ from .._state.encoding import decode, to_outline
 from .._state.values import torch_dtype
 from .capture import Capture, Capturer
 from .contents import Contents
+from .divergence import check_after_read, check_before_write
 from .draft import Draft, find_folder
 from .entries import (
     HEADER,
     Checkpoint,
+    FatalCheckpoint,
     Header,
     ReplacePolicy,
     UnfitCheckpoint,
     Write,
-    check_for_nan,
     damaged,
     foreign,
     make_entries,
@@ -146,7 +147,7 @@ class ShardFolder:
         # Converts the values to plain ones. It may substitute the model that all replicas share.
         capturer = Capturer(uses_torch=True, capture=capture, streams=False)
         ranks.on_all(lambda: entries.update(make_entries(weights, rest, capturer)))
-        ranks.on_all(lambda: check_for_nan(path, entries["model"]))
+        ranks.on_all(lambda: check_before_write(path, entries["model"], self._contents.trained))
         try:
             folder = ranks.on_first(begin)
             if folder is None:
@@ -212,6 +213,9 @@ class ShardFolder:
             load(tensors, storage_reader=_DataReader(folder), process_group=self._group)
         # Restore the types again, because only now do the tensors have their values.
         weights, checkpoint = restore_entries(entries)
+        # The shards were read into the module's own tensors, so it has lost its initial weights.
+        trained = self._contents.trained
+        self._ranks.on_all(lambda: check_after_read(path, weights, trained, FatalCheckpoint))
         self._ranks.on_all(lambda: self._contents.load(path, weights, checkpoint))
         return checkpoint
 
