@@ -5,7 +5,7 @@
 #   --ci                    the gate of CI: the steps lint, manifests and release. A skipped test
 #                           fails, unless tests/gate/allowed_skips.txt names it
 #   --all                   every check that there is: the gate, and the steps whole-asan, whole-tsan, wheels, long,
-#                           new-seeds, bare-wheels, clang, fuzz, old-pytorch, old-transformers, released, slurm, rdma,
+#                           new-seeds, bare-wheels, clang, fuzz, old-pytorch, old-transformers, slurm, rdma,
 #                           kubelet, arm and debian-13. The steps asan and tsan are quicker parts of the whole ones
 #   --step NAME             only this step, as strict as in CI; may be given several times
 #   --quick                 the quick tests, as without options
@@ -33,7 +33,7 @@ usage_error() { printf 'tests/run.sh: %s; see --help\n' "$1" >&2; exit 2; }
 
 gate=(manifests release lint)
 everything=(lint manifests release long new-seeds wheels bare-wheels clang whole-asan whole-tsan fuzz old-pytorch
-            old-transformers released slurm rdma kubelet arm debian-13)
+            old-transformers slurm rdma kubelet arm debian-13)
 
 install=yes
 all=no
@@ -151,7 +151,7 @@ install_packages() {
   if has_step 'long|old-pytorch' || [[ "$label" =~ ^(bench|demo|python)$ ]]; then sections+=(paper benchmarks); fi
   [ -z "${chosen[*]}$preset$label$fuzz_seconds" ] || sections+=("every check")
   deploy/install_packages.sh "${sections[@]}" || return 1
-  if has_step 'lint|release|long|old-transformers|released|slurm' || [[ "$preset" =~ ^(dev|release)$ ]] ||
+  if has_step 'lint|release|long|old-transformers|slurm' || [[ "$preset" =~ ^(dev|release)$ ]] ||
      [[ "$gpu" = yes && -z "${WEIGHTMESH_TEST_PYTHON:-}" ]] || [ -n "$label" ]; then
     tests/python/environment.sh &
     # pip keeps one core busy. The step release reports what fails in this build.
@@ -355,7 +355,7 @@ slow_tests+='promises|shares|standstill|steps|streaming|swarm|swim)_test$'
 # The step tsan runs all tests under ThreadSanitizer but these. They are not about threads.
 unthreaded_tests='^(house_.*|(core_.*|mem_(arena.*|attach_fields|founding|host_device|schema)|control_(address|bad_input)'
 unthreaded_tests+='|control_convert_.*|runtime_(attach_sequences|doctor|journal)|client_(abi|int8|jump_guard|kernels|modulo_wire|piece_map)'
-unthreaded_tests+='|client_(calls_staged|course_simulation|release|same_data_watch|share_reach|snapshot_format|stream_reach))_test)$'
+unthreaded_tests+='|client_(calls_staged|course_simulation|same_data_watch|share_reach|snapshot_format|stream_reach|struct_size))_test)$'
 # The tests that take a seed from WEIGHTMESH_TEST_SEED.
 seeded_tests='^(sim_(calls|collective|global|global_books|global_join|mail|swarm)|python_(ddp_differential|ddp_differential_sweep|launcher_supervisor)|client_handle|control_(bad_input|event_log))_test$'
 
@@ -387,7 +387,7 @@ for name in "${chosen[@]}"; do
     manifests) check "Kubernetes manifests" tests/kubernetes/check.sh ;;
     release)
       step "build: release" build_tests release "${up_to_ci[@]}" && work_ahead && run_tests release "${up_to_ci[@]}" ;;
-    long) step "build: release" build release && run=long run_tests release -L '^tier:(long|all)$' -LE '^(released|slurm)$' ;;
+    long) step "build: release" build release && run=long run_tests release -L '^tier:(long|all)$' -LE '^slurm$' ;;
     new-seeds)
       seed=${WEIGHTMESH_TEST_SEED:-$((RANDOM + 2))}
       echo "To repeat this: WEIGHTMESH_TEST_SEED=$seed tests/run.sh --step new-seeds"
@@ -424,7 +424,6 @@ for name in "${chosen[@]}"; do
       step "build: release" build release "${programs[@]}" && step "build: arm" tests/arm/build.sh "$jobs" &&
         check "tests: arm" python3 -B tests/arm/mixed_job_test.py ;;
     debian-13) check "Debian 13" tests/package/debian_13.sh --jobs "$jobs" ;;
-    released) CMAKE_BUILD_PARALLEL_LEVEL=$jobs run=released build_and_test release -L '^released$' ;;
   esac
 done
 print_summary

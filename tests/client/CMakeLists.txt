@@ -14,13 +14,6 @@ set_target_properties(client_hpp_header PROPERTIES
 target_compile_options(client_hpp_header PRIVATE -pedantic-errors -Werror)
 target_include_directories(client_hpp_header PRIVATE ${CMAKE_SOURCE_DIR}/client/include)
 
-# released/ holds the weightmesh.h of each release, and one from before the first. These files never change.
-add_library(client_released_trainer OBJECT released/trainer.c)
-target_compile_definitions(client_released_trainer PRIVATE
-  RELEASED_HEADER="tests/client/released/weightmesh_0_1.h")
-target_sources(client_released_trainer PRIVATE released/early_trainer.c)
-target_include_directories(client_released_trainer PRIVATE ${CMAKE_SOURCE_DIR})
-
 add_library(weightmesh_fake_daemon STATIC fake_daemon.cc)
 target_link_libraries(weightmesh_fake_daemon PUBLIC weightmesh_client_objects)
 weightmesh_compile_as_test(weightmesh_fake_daemon)
@@ -28,8 +21,9 @@ set(with_daemon weightmesh_fake_daemon weightmesh_client_objects)
 
 weightmesh_tests(client
   QUICK abi global_code global_size global_wire int8 job_variables jump_guard kernels mix_pool modulo_wire
-        orthogonal_gain piece_map release segment_passes snapshot_format retry_policy same_batch_detector start_choice streamer
-  SOURCES $<TARGET_OBJECTS:client_c_header> $<TARGET_OBJECTS:client_released_trainer>
+        orthogonal_gain piece_map segment_passes snapshot_format retry_policy same_batch_detector start_choice streamer
+        struct_size
+  SOURCES $<TARGET_OBJECTS:client_c_header>
   LIBRARIES ${with_daemon} LABELS core)
 target_compile_definitions(client_tests PRIVATE WEIGHTMESH_VERSION="${PROJECT_VERSION}")
 weightmesh_tests(client_sweeps CI outer_rule same_data_watch share_reach site_reach stream_reach

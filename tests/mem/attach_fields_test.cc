@@ -1,5 +1,4 @@
-// The fields that attach messages got later: they are written only when they are needed, so that
-// older daemons and trainers understand all other messages.
+// Tests that the optional fields of attach messages are encoded, decoded and validated.
 #include <gtest/gtest.h>
 
 #include "proto/attach.h"
@@ -20,17 +19,6 @@ TEST(AttachFields, ARequestForGpuMemoryNamesTheGpu) {
   EXPECT_EQ(read.snapshot_memory, SnapshotMemory::kCuda);
   EXPECT_EQ(read.gpu_uuid, GpuRequest().gpu_uuid);
   EXPECT_EQ(read.replicas_max, 0u);
-}
-
-TEST(AttachFields, ARequestForHostMemoryIsThatOfEarlierReleases) {
-  AttachRequest request;
-  const std::string shortest = Encode(request);
-  request.replicas_max = 5;
-  EXPECT_EQ(Encode(request).size(), shortest.size() + 4);
-  AttachRequest read = GpuRequest();
-  ASSERT_TRUE(Decode(shortest, &read));
-  EXPECT_EQ(read.snapshot_memory, SnapshotMemory::kHost);
-  EXPECT_EQ(read.gpu_uuid, "");
 }
 
 TEST(AttachFields, ARequestTellsWhetherTheWeightsAreOnAGpu) {

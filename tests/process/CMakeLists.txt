@@ -51,7 +51,7 @@ if(NOT WEIGHTMESH_SANITIZER)
   set(without_sanitizer CI chaos surroundings trainer_surroundings ALL leak_chaos)
 endif()
 weightmesh_tests(process_more
-  CI alone bad_start draining fail_over fault_config future_peer held_up http letter membership outcome poison
+  CI alone bad_start draining fail_over fault_config held_up http letter membership outcome poison
      resources standstill steps torn trace watch
   ALL leak_peers leak_trainers scribble
   ${without_sanitizer}

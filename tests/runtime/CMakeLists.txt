@@ -6,7 +6,7 @@ weightmesh_compile_as_test(weightmesh_mini_mesh)
 set(mini_mesh weightmesh_mini_mesh weightmesh_client_objects)
 
 weightmesh_tests(runtime
-  CI attach_limits attach_listener attach_policy attach_sequences attach_server blob_fetch conversation data_events
+  CI attach_limits attach_listener attach_policy attach_sequences attach_server blob_fetch data_events
         data_plane executor heartbeat message_reader race registration schema_fetch snapshot_devices timer tracer
         trainer_port
   SOURCES attach_world.cc LIBRARIES ${mini_mesh} LABELS core)

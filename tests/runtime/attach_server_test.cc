@@ -122,32 +122,6 @@ TEST_F(AttachServerTest, TellsOfATrainersDeathOnce) {
   });
 }
 
-// The daemon skips the parts of the request that it does not know.
-TEST_F(AttachServerTest, AnswersANewerTrainerInTheNewestVersionThatBothKnow) {
-  Start();
-  TestTrainer trainer(path_);
-  ByteWriter optional_fields;
-  optional_fields.U32(/*replicas_max=*/0);
-  optional_fields.U32(static_cast<uint32_t>(attach::SnapshotMemory::kHost));
-  optional_fields.U32(/*weights_on_gpu=*/0);
-  optional_fields.U32(/*peers=*/1);
-  optional_fields.U32(/*follows_progress=*/0);
-  optional_fields.U32(/*counts_steps=*/0);
-  optional_fields.U32(/*fragments=*/0);
-  optional_fields.U32(/*reaches_sites=*/0);
-  ASSERT_TRUE(trainer.SendBytes(
-      TestTrainer::RequestOf(attach::kVersion, attach::kVersion + 3,
-                             Request() + optional_fields.Take() + "a field of a later release")));
-  AttachId id{};
-  EXPECT_EQ(handler_.Next(&id), "attach host/0");
-  OnLoop([&] { server_->SendReply(id, attach::AttachReply{}); });
-  const auto reply = trainer.Receive();
-  ASSERT_TRUE(reply.has_value());
-  EXPECT_EQ(reply->header.version, attach::kVersion);
-  trainer.Close();
-  EXPECT_THAT(handler_.Next(), StartsWith("closed"));
-}
-
 TEST_F(AttachServerTest, IfNoVersionIsKnownToBothItNamesThemAndTheCure) {
   Start();
   TestTrainer older(path_);

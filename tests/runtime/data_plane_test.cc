@@ -171,12 +171,5 @@ TEST_F(TwoPaths, WithRdmaAloneItsFaultsAreErrors) {
   EXPECT_THAT(std::string(linked.message()), testing::HasSubstr("not rdma: the other daemon says"));
 }
 
-TEST_F(TwoPaths, ADaemonWithOnlyTheStreamRefusesAnEarlierRelease) {
-  Side earlier(hub_, 2);
-  const absl::Status linked =
-      Make(1, false, true)->Link(earlier.data_plane.OfferTo(InfoOf(1).node_id));
-  EXPECT_THAT(std::string(linked.message()), testing::HasSubstr("update that daemon"));
-}
-
 }  // namespace
 }  // namespace weightmesh

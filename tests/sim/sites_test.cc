@@ -59,12 +59,10 @@ void StartAllButTheLast(Simulator* sim) {
   for (uint32_t k = 0; k + 1 < sim->trainers(); ++k) sim->trainer(k).Start();
 }
 
-SimTrainer& JoinOnTheLast(Simulator* sim, bool knows_sites = true) {
+SimTrainer& JoinOnTheLast(Simulator* sim) {
   const uint32_t last = sim->nodes() - 1;
-  SimTrainer& joiner = sim->AddTrainer(last, last, [knows_sites](TrainerOptions* options) {
-    options->joins = true;
-    options->knows_sites = knows_sites;
-  });
+  SimTrainer& joiner =
+      sim->AddTrainer(last, last, [](TrainerOptions* options) { options->joins = true; });
   joiner.Start();
   return joiner;
 }
@@ -202,36 +200,7 @@ TEST(Sites, EveryDaemonShowsTheBytesThatHaveCrossed) {
   EXPECT_EQ(sum.to_other_sites, sim.network().bytes_out_of_site(0));
 }
 
-// --- releases and schedules without sites ---
-
-TEST(Sites, AllIgnoreThemInExactlyTheRoundsOfAReplicaThatCannotFollow) {
-  SimOptions options = SitesOf({4, 4}, /*unnamed=*/1);
-  options.run.replicas_min = 8;
-  Warnings warnings;
-  Simulator sim(options);
-  sim.Watch(&warnings);
-  const auto models_a_round = [&sim] {
-    const uint64_t before = sim.network().bytes_into_site(0);
-    EXPECT_TRUE(RunToStep(&sim, sim.trainer(0).steps() + 10, /*trainers=*/8));
-    return static_cast<double>(sim.network().bytes_into_site(0) - before) / ModelBytes(sim) / 10;
-  };
-  StartAllButTheLast(&sim);
-  EXPECT_LT(models_a_round(), 1.2);
-  EXPECT_THAT(warnings.lines(), testing::IsEmpty());
-  // The joiner is of an older release, which cannot compute a schedule with sites.
-  SimTrainer& old = JoinOnTheLast(&sim, /*knows_sites=*/false);
-  ASSERT_TRUE(sim.RunUntil([&] { return old.steps() > 1; }, kLimit));
-  EXPECT_GT(models_a_round(), 2);
-  EXPECT_THAT(warnings.lines(), Contains(HasSubstr("daemon of replica replica 9 is of a release")));
-  sim.node(8).Drain(absl::Minutes(1), /*ends=*/false);
-  ASSERT_TRUE(sim.RunUntil([&] { return old.IsDone(); }, kLimit));
-  EXPECT_LT(models_a_round(), 1.2);
-  EXPECT_EQ(sim.ledger().ArrivedShare(0, 9), 1);
-  for (const auto& [round, record] : sim.ledger().rounds()) {
-    EXPECT_LE(*std::max_element(record.reads.begin(), record.reads.end()), 1U) << Value(round);
-  }
-  EXPECT_EQ(sim.Audit(), "");
-}
+// --- schedules without sites ---
 
 TEST(Sites, OtherSchedulesSayThatTheyIgnoreThem) {
   SimOptions options = SitesOf({2, 2});

@@ -204,20 +204,6 @@ TEST(Steering, ATrainerThatTakesNoRequestsIsNamedAndPreventsAStop) {
   EXPECT_EQ(Alive(mesh), 3U);
 }
 
-TEST(Steering, ADaemonOfAnEarlierReleaseIsNamed) {
-  SteeredMesh mesh(/*seed=*/1, /*nodes=*/2);
-  Train(&mesh, 2);
-  for (const SteerAction action :
-       {SteerAction::kStop, SteerAction::kEvict, SteerAction::kUndrain}) {
-    SyncMessage old = mesh.sim().node(1).core().MakeSync();
-    // The status message of an earlier release lacks this record.
-    old.steering = {};
-    mesh.sim().node(0).Post(absl::ZeroDuration(), SyncReceived{old});
-    EXPECT_THAT(Problem(mesh.Ask(0, action, action == SteerAction::kStop ? "" : "replica 1")),
-                HasSubstr("of an earlier release"));
-  }
-}
-
 // The shards of the run "gpt" are runs with the names "gpt#0" and "gpt#1".
 TEST(Steering, TheShardsOfARunAreSteeredTogetherAndOtherRunsAreNot) {
   SteeredMesh mesh(/*seed=*/1, /*nodes=*/2);

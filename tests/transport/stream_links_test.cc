@@ -234,20 +234,17 @@ class FarReader {
     stream.links.Connect(LinkToPeer());
   }
 
-  // A source of an earlier release answers over the newest pipe, and not over that of the request.
-  void Run(int round_trips, bool is_earlier_release) {
+  void Run(int round_trips) {
     for (int trip = 0; trip < round_trips; ++trip) {
       while (last_id_ - stream.pulls_ended.size() < 32) Pull();
       stream.links.SetTime(now_ += absl::Milliseconds(100));
       for (size_t k = 0; k < stream.pipes.size(); ++k) {
-        const size_t answering = is_earlier_release ? stream.pipes.size() - 1 : k;
         for (const PipeFrame& frame : stream.pipes[k]->Drain()) {
           wire::PullRequestFrame request{};
           if (frame.head.size() != sizeof request) continue;
           std::memcpy(&request, frame.head.data(), sizeof request);
-          asked_[answering].push_back(request.request_id);
-          stream.pipes[answering]->Bring(
-              PieceOf(request.request_id, kSegmentBytes, /*offset=*/0, ""));
+          asked_[k].push_back(request.request_id);
+          stream.pipes[k]->Bring(PieceOf(request.request_id, kSegmentBytes, /*offset=*/0, ""));
         }
         if (asked_[k].empty()) continue;
         stream.pipes[k]->Bring(PieceOf(asked_[k].front(), kSegmentBytes, /*offset=*/0,
@@ -257,10 +254,6 @@ class FarReader {
       stream.Settle();
     }
     for (const auto& [id, end] : stream.pulls_ended) EXPECT_EQ(end, PullEnd::kLanded);
-  }
-
-  size_t open_pipes() const {
-    return std::ranges::count_if(stream.pipes, [](const auto& pipe) { return !pipe->is_closed(); });
   }
 
   ScriptedStream stream;
@@ -280,10 +273,10 @@ class FarReader {
 
 TEST(StreamLinks, AFarSourceGetsMorePipesAndAllCarryData) {
   FarReader reader;
-  reader.Run(150, /*is_earlier_release=*/false);
+  reader.Run(150);
   EXPECT_EQ(reader.stream.pipes.size(), kPipesOfLinkMax);
   const size_t before = reader.stream.pulls_ended.size();
-  reader.Run(10, /*is_earlier_release=*/false);
+  reader.Run(10);
   EXPECT_EQ(reader.stream.pulls_ended.size() - before, 10 * kPipesOfLinkMax);
 }
 
@@ -292,17 +285,8 @@ TEST(StreamLinks, MorePipesLeaveRoomForOtherSources) {
   // Further pipes to one peer are dialed only up to half of this limit.
   options.dialed_max = 6;
   FarReader reader(options);
-  reader.Run(150, /*is_earlier_release=*/false);
+  reader.Run(150);
   EXPECT_EQ(reader.stream.pipes.size(), 3U);
-}
-
-TEST(StreamLinks, ASourceOfAnEarlierReleaseKeepsOnePipeAndLosesNoPull) {
-  FarReader reader;
-  reader.Run(150, /*is_earlier_release=*/true);
-  ASSERT_EQ(reader.stream.pipes.size(), 2U);
-  EXPECT_EQ(reader.open_pipes(), 1U);
-  EXPECT_FALSE(reader.stream.pipes[1]->is_closed());
-  EXPECT_GE(reader.stream.pulls_ended.size(), 150U);
 }
 
 // To save processor time, gRPC pauses between its polls of the sockets while data arrives slowly.

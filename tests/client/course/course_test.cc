@@ -318,27 +318,4 @@ TEST_F(CourseTest, WrongArgumentsAreRefusedWithTheCure) {
   ExpectRefusal(tell(), "2^47");
 }
 
-// A trainer that was built with an older header passes a shorter struct. Init fills in the 10
-// fragments that are the default of "auto".
-TEST_F(CourseTest, CompletesShorterOptionsAndWritesNothingBehindThem) {
-  options_.struct_size = offsetof(weightmesh_options, touch);
-  options_.touch = [](uint64_t, uint64_t, int, void*) {};
-  const auto behind = options_.touch;
-  ASSERT_EQ(Init(), WEIGHTMESH_OK) << weightmesh_message(nullptr);
-  EXPECT_EQ(options_.struct_size, offsetof(weightmesh_options, touch));
-  EXPECT_EQ(options_.fragments, 10u);
-  EXPECT_EQ(options_.touch, behind);
-}
-
-TEST_F(CourseTest, RefusesShorterOptionsOnlyIfItMustSetWhatTheyLack) {
-  options_.struct_size = offsetof(weightmesh_options, fragments);
-  options_.fragments = 77;
-  EXPECT_EQ(Init(), WEIGHTMESH_INVALID);
-  EXPECT_EQ(options_.counts_steps, 0u);
-  EXPECT_EQ(weightmesh_course_record(&course_, &record_), WEIGHTMESH_INVALID);
-  given_.local_steps = 30;
-  EXPECT_EQ(Init(), WEIGHTMESH_OK);
-  EXPECT_EQ(options_.fragments, 77u);
-}
-
 }  // namespace

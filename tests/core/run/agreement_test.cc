@@ -378,11 +378,6 @@ TEST_P(ExactAgreementTest, WaitsForAFounderWhoseStartIsNotKnownYet) {
   EXPECT_EQ(page_.meetings, 0u);
 }
 
-TEST_P(ExactAgreementTest, AnOlderDaemonLeadsToGossip) {
-  Tells(2, [](ReplicaInfo* info) { info->knows_tree = false; });
-  ExpectGossip(1);
-}
-
 TEST_P(ExactAgreementTest, AFirstRoundFarAheadLeadsToGossip) {
   Tells(2, [](ReplicaInfo* info) { info->ready_from = kRoundMax; });
   ExpectGossip(1);

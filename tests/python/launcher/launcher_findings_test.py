@@ -22,7 +22,6 @@ from launcher.launches import Launch, eventually
 from machine import needs
 
 import weightmesh
-from weightmesh.launcher.progress import describe_findings
 
 sys.path.insert(0, str(CHECKOUT / "client/python/examples"))
 
@@ -34,12 +33,6 @@ SCRIPT = Path(__file__).resolve().with_name("troubled_ddp_script.py")
 def named(machine: int, ranks: str = "") -> str:
     """Returns a pattern for the name by which a finding refers to a machine."""
     return re.escape(f"{address(machine)}:7473 ({ranks or f'rank {machine}'})")
-
-
-class OlderDaemon(unittest.TestCase):
-    def test_the_status_needs_none_of_the_new_fields(self) -> None:
-        found = {"kind": "BOTTLENECK_KIND_LINK", "finding": "slow", "cure": "Wait"}
-        self.assertEqual(describe_findings({"bottleneck": found}), ["slow. Wait"])
 
 
 @needs("networks")

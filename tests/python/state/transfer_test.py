@@ -6,28 +6,23 @@ id that all participants share, and `patience_ms` is how long they wait for each
 the part of a message that says what to change.
 """
 
-import ctypes
 import json
 import random
 import struct
-import threading
 import unittest
 from unittest import mock
 
 import numpy
 
-from meshes import SECONDS_MAX, MeshTest, Scheduler, in_threads
+from meshes import SECONDS_MAX, MeshTest, in_threads
 
-from weightmesh._model.arrays import ArrayWeights
 from weightmesh._native import library as _library
 from weightmesh._native.transfer import (
     InvalidTransfer,
     Parts,
     Transfer,
     TransferError,
-    UnfitReplicas,
 )
-from weightmesh._state.handover import Handover
 from weightmesh._state.packing import STATE, Packed
 
 
@@ -122,52 +117,6 @@ class Bytes(TransferTest):
         for sizes, text in ([], "parts is 0"), ([0] * 4097, "parts is 4097"), ([2**49], "sizes"):
             with self.subTest(text), self.assertRaisesRegex(TransferError, text):
                 self.meeting().run(self.options(0), Parts(sizes, None, None))
-
-
-class EarlierRelease(TransferTest):
-    """Trainers up to release 0.3 wait for a transfer in a run such as RUN@MEETING-table."""
-
-    def wait_as_earlier_trainer(self, meeting, guest=0):
-        has_ended, weights = threading.Event(), ArrayWeights({"table": numpy.zeros(4096, "f4")})
-        options = self.options(9)
-        options.run_id, options.seed, options.guest = b"run@%x-table" % meeting, meeting, guest
-        options.replicas_min, options.counts_steps, options.is_transfer = 2, 1, 1
-        options.progress = _library.PROGRESS(lambda *_: has_ended.is_set())
-
-        def wait():
-            calls, handle = _library.library(), ctypes.c_void_p()
-            weights.load()
-            while not has_ended.is_set():  # the other trainer's check for this run may come first
-                calls.weightmesh_enter(options, weights.describe(), weights.loaded, None, handle)
-                calls.weightmesh_detach(handle)
-
-        thread = threading.Thread(target=wait, daemon=True)
-        thread.start()
-        self.addCleanup(thread.join)
-        self.addCleanup(has_ended.set)
-
-    def test_a_transfer_is_refused_with_the_cure(self):
-        self.wait_as_earlier_trainer(0xABC)
-        with self.assertRaisesRegex(UnfitReplicas, "^trainers before .* update all trainers"):
-            self.take_part(0, [b"a"], meeting=0xABC)
-
-    def test_a_founder_that_resumes_does_not_try_again(self):
-        def start(handover, meeting, *arguments):
-            if handover._options.replica_name == b"r0":
-                return original(handover, meeting, *arguments)
-            return self.wait_as_earlier_trainer(meeting)
-
-        original, models = Handover.start, [{"w": numpy.zeros(9, "f4")} for _ in range(2)]
-        refusal = self.assertRaisesRegex(UnfitReplicas, "update all trainers")
-        with mock.patch.object(Handover, "start", start), refusal:
-            self.train(models, lambda *_: None, run_id="run", start_step=5)
-
-    def test_a_replica_of_the_run_names_the_cure_and_trains_on(self):
-        mesh = self.mesh({"w": numpy.zeros(9, "f4")}, "r", run_id="run", state={"s": Scheduler()})
-        with mesh, self.assertLogs("weightmesh") as logged:
-            self.wait_as_earlier_trainer(0xABC, guest=mesh._replica.totals.id)
-            self.repeat(mesh.step, until=lambda _: logged.output)
-        self.assertRegex(logged.output[0], "cannot join: .* update all trainers")
 
 
 class Values(TransferTest):

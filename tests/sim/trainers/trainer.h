@@ -24,7 +24,6 @@ struct TrainerOptions {
   uint64_t rounds = 0;
   absl::Duration start_timeout;
   bool joins = false;  // joins a run that has started
-  bool knows_sites = true;
   bool knows_shares = true;
 };
 

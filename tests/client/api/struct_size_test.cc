@@ -1,5 +1,4 @@
-// Trainers that were built with the header of another release. Structs of an earlier release may be
-// shorter, and those of a later one longer.
+// Tests structs whose `struct_size` is larger than the library's own, or impossible.
 #include <gtest/gtest.h>
 
 #include <cstddef>
@@ -10,14 +9,10 @@
 #include "tests/client/fake_daemon.h"
 #include "tests/client/test_model.h"
 
-extern "C" int train_as_released(const char* socket_path);  // released/trainer.c
-// released/early_trainer.c
-extern "C" const char* enter_as_early(int how, weightmesh_handle* handle);
-
 namespace weightmesh::client {
 namespace {
 
-// A `Struct` with extra memory behind it, as in a later release.
+// A `Struct` with extra memory behind it.
 template <typename Struct>
 struct Roomy {
   explicit Roomy(char fill) { std::memset(bytes, fill, sizeof bytes); }
@@ -34,9 +29,9 @@ struct Roomy {
 
 constexpr char kRubbish = 0x5a;
 
-class ReleaseTest : public testing::Test {
+class StructSizeTest : public testing::Test {
  protected:
-  ReleaseTest() : model_({5, 40}, 1) {
+  StructSizeTest() : model_({5, 40}, 1) {
     options_.socket_path = daemon_.socket_path().c_str();
     options_.run_id = "run";
     options_.segments = 1;
@@ -45,7 +40,7 @@ class ReleaseTest : public testing::Test {
       return true;
     };
   }
-  ~ReleaseTest() override { weightmesh_detach(handle_); }
+  ~StructSizeTest() override { weightmesh_detach(handle_); }
 
   weightmesh_status Attach(const weightmesh_options* options) {
     return weightmesh_attach(options, model_.described.data(), WeightsOf(model_.Pointers()),
@@ -62,38 +57,7 @@ class ReleaseTest : public testing::Test {
   weightmesh_handle* handle_ = nullptr;
 };
 
-TEST_F(ReleaseTest, ATrainerOfRelease01IsServed) {
-  daemon_.on_collect = [this](uint64_t round) {
-    daemon_.Deliver(0, 0, round, 5, {3, 3, 3, 3, 0});
-    return true;
-  };
-  EXPECT_EQ(train_as_released(daemon_.socket_path().c_str()), 0);
-}
-
-TEST_F(ReleaseTest, ATrainerFromBeforeRelease01IsToldWhatToDo) {
-  auto* const rubbish = reinterpret_cast<weightmesh_handle*>(&options_);
-  for (const int how : {0, 1, 2}) {
-    for (weightmesh_handle* const handle : {handle_, rubbish}) {
-      const char* const told = enter_as_early(how, handle);
-      ASSERT_NE(told, nullptr) << how;
-      EXPECT_NE(std::strstr(told, "before release 0.1"), nullptr) << told;
-      EXPECT_NE(std::strstr(told, "client/COMPATIBILITY.md"), nullptr) << told;
-    }
-  }
-  EXPECT_EQ(Attach(&options_), WEIGHTMESH_OK) << message();
-}
-
-TEST_F(ReleaseTest, OptionsThatAnEarlierReleaseLackedHaveTheirDefaults) {
-  Roomy<weightmesh_options> earlier(kRubbish);
-  const size_t known = offsetof(weightmesh_options, staleness_rounds_max);
-  options_.mode = WEIGHTMESH_ASYNC;
-  std::memcpy(earlier.bytes, &options_, known);
-  earlier.get()->struct_size = known;
-  ASSERT_EQ(Attach(earlier.get()), WEIGHTMESH_OK) << message();
-  EXPECT_EQ(daemon_.request().staleness_rounds_max, 8u);
-}
-
-TEST_F(ReleaseTest, OptionsOfALaterReleaseAreTakenUnlessTheyAskForWhatIsUnknown) {
+TEST_F(StructSizeTest, LongerOptionsAreTakenUnlessTheyAskForWhatIsUnknown) {
   Roomy<weightmesh_options> later(0);
   std::memcpy(later.bytes, &options_, sizeof options_);
   later.get()->struct_size = sizeof options_ + 16;
@@ -107,32 +71,17 @@ TEST_F(ReleaseTest, OptionsOfALaterReleaseAreTakenUnlessTheyAskForWhatIsUnknown)
   EXPECT_NE(message().find(named), std::string::npos) << message();
 }
 
-TEST_F(ReleaseTest, WeightsMayBeShorterOrLonger) {
+TEST_F(StructSizeTest, LongerWeightsThatSetAnUnknownFieldAreInvalid) {
   ASSERT_EQ(Attach(&options_), WEIGHTMESH_OK) << message();
   const WeightsOf weights(model_.Pointers());
   Roomy<weightmesh_weights> other(kRubbish);
   std::memcpy(other.bytes, weights, sizeof(weightmesh_weights));
-  other.get()->stream = &other;  // beyond the struct
-  other.get()->struct_size = offsetof(weightmesh_weights, stream);
-  EXPECT_EQ(weightmesh_exchange(handle_, other.get(), nullptr), WEIGHTMESH_OK) << message();
-  other.get()->stream = nullptr;
   other.get()->struct_size = sizeof(weightmesh_weights) + 8;
   EXPECT_EQ(weightmesh_exchange(handle_, other.get(), nullptr), WEIGHTMESH_INVALID);
   EXPECT_NE(message().find("weights sets a field"), std::string::npos) << message();
 }
 
-TEST_F(ReleaseTest, AShorterResultIsFilledInAsFarAsItReaches) {
-  ASSERT_EQ(Attach(&options_), WEIGHTMESH_OK) << message();
-  Roomy<weightmesh_round> earlier(kRubbish);
-  const size_t known = offsetof(weightmesh_round, difference_squared);
-  earlier.get()->struct_size = known;
-  ASSERT_EQ(Exchange(earlier.get()), WEIGHTMESH_OK) << message();
-  EXPECT_EQ(earlier.get()->struct_size, known);
-  EXPECT_EQ(earlier.get()->pulls[WEIGHTMESH_ARRIVED], 1u);
-  EXPECT_TRUE(earlier.Are(kRubbish, known, sizeof earlier.bytes));
-}
-
-TEST_F(ReleaseTest, TheUnknownPartOfALongerResultIsZero) {
+TEST_F(StructSizeTest, TheUnknownPartOfALongerResultIsZero) {
   ASSERT_EQ(Attach(&options_), WEIGHTMESH_OK) << message();
   Roomy<weightmesh_round> later(kRubbish);
   const size_t size = sizeof(weightmesh_round) + 16;
@@ -144,7 +93,7 @@ TEST_F(ReleaseTest, TheUnknownPartOfALongerResultIsZero) {
   EXPECT_TRUE(later.Are(kRubbish, size, sizeof later.bytes));
 }
 
-TEST_F(ReleaseTest, AStructSizeThatNoReleaseHasIsInvalidAndNothingIsDone) {
+TEST_F(StructSizeTest, AnImpossibleSizeIsInvalidAndNothingIsDone) {
   ASSERT_EQ(Attach(&options_), WEIGHTMESH_OK) << message();
   const std::vector<float> before = model_.Flat();
   for (const size_t size : {size_t{0}, size_t{8}, sizeof(weightmesh_round) - 1, size_t{1} << 40}) {
