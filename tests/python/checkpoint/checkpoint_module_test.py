@@ -6,6 +6,7 @@ Modules inherits the cases of checkpoint_file_test.py, and adds those that need 
 """
 
 import os
+import pathlib
 import subprocess
 import sys
 import tempfile
@@ -15,7 +16,7 @@ from unittest import mock
 from checkpoint import checkpoint_file_test
 import numpy
 import torch
-from checkpoint.checkpoint_samples import FOLDER, assert_same, at_step, network, state_without_torch
+from checkpoint.checkpoint_samples import assert_same, at_step, network, state_without_torch
 
 from weightmesh._checkpoint.format import read_checkpoint, write_checkpoint
 
@@ -146,7 +147,8 @@ class Arrays(unittest.TestCase):
             "assert c.read_checkpoint(sys.argv[1], {}).version.step == 1\n"
             "assert 'torch' not in sys.modules"
         )
-        subprocess.run([sys.executable, "-Bc", script, path], cwd=FOLDER.parent, check=True)
+        tests = pathlib.Path(__file__).parents[1]
+        subprocess.run([sys.executable, "-Bc", script, path], cwd=tests, check=True)
 
 
 if __name__ == "__main__":

@@ -1,7 +1,7 @@
 """The sample models and state that the checkpoint tests save.
 
-The files in tests/python/checkpoints hold the same values. They are never regenerated, so they
-prove that old checkpoints still load.
+The files in FOLDER hold the same values. They are never regenerated, so they prove that
+old checkpoints still load.
 """
 
 import collections
@@ -14,7 +14,8 @@ import meshes  # noqa: F401
 from weightmesh._checkpoint.entries import Checkpoint
 from weightmesh._model_version import ModelVersion
 
-FOLDER = pathlib.Path(__file__).parents[1] / "checkpoints"
+SAMPLES = pathlib.Path(__file__).parents[2] / "stored/samples"
+FOLDER = SAMPLES / "2aa631ea"
 
 
 def at_step(step, state, course=None, run_id="run"):

@@ -14,7 +14,7 @@ from unittest import mock
 import torch
 from torch.optim import lr_scheduler as lr
 
-from checkpoint.checkpoint_samples import FOLDER
+from checkpoint.checkpoint_samples import SAMPLES
 from meshes import MeshTest
 
 
@@ -178,9 +178,10 @@ class Edits(MeshTest):
 
     def test_a_checkpoint_of_release_0_5_resumes(self):
         """Two replicas with "auto" have trained `build("cosine")` to step 10."""
-        path, saved = self.folder / "model", torch.load(FOLDER / "release_0_5.pt")
+        sample = SAMPLES / "9dc736fb/release_0_5.pt"
+        path, saved = self.folder / "model", torch.load(sample)
         for edit in {}, {"rate": 0.003}, {"length": 40}:
-            shutil.copy(FOLDER / "release_0_5.pt", path)
+            shutil.copy(sample, path)
             built, options = self.build("cosine", **edit), {"local_steps": "auto"}
             with self.assertNoLogs("weightmesh", "WARNING"):
                 self.train(built, 10, checkpoint=path, **options)
@@ -190,7 +191,7 @@ class Edits(MeshTest):
             for step in range(10, 20):
                 self.assertAlmostEqual(found[step][0][0], wanted[step][0][0], places=12)
             self.assertEqual([each.name for each in self.folder.iterdir()], ["model"])
-        shutil.copy(FOLDER / "release_0_5.pt", path)
+        shutil.copy(sample, path)
         with self.assertLogs("weightmesh") as log:
             self.train(self.build("cosine", weight_decay=0.5), 11, checkpoint=path)
         self.assertIn("takes its weight_decay from a checkpoint", "".join(log.output))

@@ -4,7 +4,7 @@ A checkpoint is written by one *replica*, a copy of the model in a training *run
 machines. A *job* is the whole training, across restarts. `state` is the argument of
 weightmesh.Mesh, whose *parts* are objects such as the optimizer.
 
-Format 1. Every later release must read it; tests/python/checkpoints holds samples. A checkpoint has
+Format 1. Every later release must read it; tests/stored/samples holds samples. A checkpoint has
 these entries:
 
   format  1. A release refuses a higher number.
