@@ -49,13 +49,27 @@ endif()
 # The folder of the packages from PyPI. It exists once python/environment.sh has run.
 execute_process(COMMAND bash ${CMAKE_CURRENT_SOURCE_DIR}/python/environment.sh --print
                 OUTPUT_VARIABLE python_environment OUTPUT_STRIP_TRAILING_WHITESPACE)
-set(WEIGHTMESH_TEST_PYTHON "" CACHE FILEPATH "Python for the tests; empty: that of python/environment.sh, else Debian's")
+set(WEIGHTMESH_TEST_PYTHON "" CACHE FILEPATH "Python for all tests; empty: tests/CMakeLists.txt chooses one by tier")
 if(WEIGHTMESH_TEST_PYTHON)
   set(test_python ${WEIGHTMESH_TEST_PYTHON})
 elseif(EXISTS ${python_environment}/installed.txt)
   set(test_python ${python_environment}/bin/python)
 else()
   set(test_python /usr/bin/python3)
+endif()
+
+# The Python of the quick tier is a virtual environment with nothing but Debian's NumPy, as on a fresh machine. So a
+# quick test that needs another package fails in CI too, whatever is installed there.
+if(WEIGHTMESH_TEST_PYTHON)
+  set(quick_python ${WEIGHTMESH_TEST_PYTHON})
+else()
+  set(quick_environment ${CMAKE_BINARY_DIR}/quick_python)
+  set(quick_python ${quick_environment}/bin/python)
+  execute_process(COMMAND /usr/bin/python3 -m venv --without-pip ${quick_environment} COMMAND_ERROR_IS_FATAL ANY)
+  file(GLOB package_folders ${quick_environment}/lib/python3*/site-packages)
+  foreach(folder IN LISTS package_folders)
+    file(CREATE_LINK /usr/lib/python3/dist-packages/numpy ${folder}/numpy SYMBOLIC)
+  endforeach()
 endif()
 
 # The folder with the test double of CUDA's driver, see gpu_double/. Empty where it is not built:

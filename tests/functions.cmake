@@ -57,21 +57,25 @@ endfunction()
 
 # weightmesh_python_tests([<tier> <stem>...]... [NEEDS <need>...] [PYTHON <program>])
 #
-# The file STEM_test.py is the test FOLDER_STEM_test.
+# The file STEM_test.py is the test FOLDER_STEM_test. In the tier QUICK its Python has no package but NumPy.
 function(weightmesh_python_tests)
   cmake_parse_arguments(PARSE_ARGV 0 arg "" "PYTHON" "${tiers};NEEDS")
-  if(NOT arg_PYTHON)
-    set(arg_PYTHON ${test_python})
-  endif()
   cmake_path(GET CMAKE_CURRENT_SOURCE_DIR FILENAME folder)
   foreach(tier IN LISTS tiers)
+    if(arg_PYTHON)
+      set(python ${arg_PYTHON})
+    elseif(tier STREQUAL "QUICK")
+      set(python ${quick_python})
+    else()
+      set(python ${test_python})
+    endif()
     foreach(stem IN LISTS arg_${tier})
       weightmesh_find_test(file ${stem}_test.py)
       weightmesh_script_test(NAME ${folder}_${stem}_test TIER ${tier} NEEDS ${arg_NEEDS}
         BUILDS weightmeshd weightmeshctl weightmesh letter_trainer weightmesh_demo
-        ENVIRONMENT WEIGHTMESH_BUILD=${CMAKE_BINARY_DIR} PYTHON=${arg_PYTHON} PYTHONDONTWRITEBYTECODE=1
+        ENVIRONMENT WEIGHTMESH_BUILD=${CMAKE_BINARY_DIR} PYTHON=${python} PYTHONDONTWRITEBYTECODE=1
                     PYTHONPATH=${CMAKE_SOURCE_DIR}/tests/testing:${CMAKE_CURRENT_SOURCE_DIR}
-        COMMAND ${arg_PYTHON} -m unittest --verbose ${file})
+        COMMAND ${python} -m unittest --verbose ${file})
       set_tests_properties(${folder}_${stem}_test PROPERTIES FAIL_REGULAR_EXPRESSION "Ran 0 tests")
     endforeach()
   endforeach()

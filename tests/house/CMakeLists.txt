@@ -3,7 +3,7 @@ foreach(name IN ITEMS files includes names)
   weightmesh_script_test(NAME house_${name} TIER QUICK COMMAND bash ${name}.sh ${CMAKE_SOURCE_DIR})
 endforeach()
 foreach(name IN ITEMS page links manual)
-  weightmesh_script_test(NAME house_${name} TIER QUICK COMMAND python3 ${name}.py ${CMAKE_SOURCE_DIR})
+  weightmesh_script_test(NAME house_${name} TIER QUICK COMMAND ${quick_python} ${name}.py ${CMAKE_SOURCE_DIR})
 endforeach()
 
 # Not with a sanitizer, which adds symbols and libraries.

@@ -16,12 +16,14 @@ from __future__ import annotations
 
 import os
 import time
-from typing import Callable
+from typing import TYPE_CHECKING, Callable
 
 from .daemon_client import NONE, Op, Reader, Reply, Request
 from .hub import FOLDER_VARIABLE, NodeInfo, connect_to_hub
 from .keys import Key
-from .passes import Passes
+
+if TYPE_CHECKING:  # it imports PyTorch, which this module does not need
+    from .passes import Passes
 
 # A waiting rank calls on_idle() at this interval, to serve machines that need its model.
 _IDLE_SECONDS = 0.25
