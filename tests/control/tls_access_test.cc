@@ -283,6 +283,33 @@ TEST_F(TlsAccess, AHandshakeTellsWhyThereIsNoConnection) {
   EXPECT_EQ(fault(*tls_, &own_).fault, HandshakeFault::kNone) << "nobody listens";
 }
 
+// The first byte of each connection that TryHandshake makes to a paused daemon. The kernel takes
+// the connections, and the daemon looks at these bytes when it goes on.
+std::string FirstBytesAtAPausedDaemon(const TlsMaterial* own) {
+  const int port = socket(AF_INET, SOCK_STREAM | SOCK_NONBLOCK, 0);
+  sockaddr_in address{};
+  address.sin_family = AF_INET;
+  address.sin_addr.s_addr = htonl(INADDR_LOOPBACK);
+  socklen_t size = sizeof address;
+  EXPECT_EQ(bind(port, reinterpret_cast<sockaddr*>(&address), size), 0);
+  EXPECT_EQ(listen(port, 8), 0);
+  EXPECT_EQ(getsockname(port, reinterpret_cast<sockaddr*>(&address), &size), 0);
+  const HostPort paused{"127.0.0.1", ntohs(address.sin_port)};
+  EXPECT_EQ(TryHandshake(paused, own, absl::Milliseconds(200)).text, "");
+  std::string first_bytes;
+  for (int caller; (caller = accept(port, nullptr, nullptr)) >= 0; close(caller)) {
+    char first = 0;
+    if (recv(caller, &first, 1, 0) == 1) first_bytes += first;
+  }
+  close(port);
+  return first_bytes;
+}
+
+TEST_F(TlsAccess, APausedDaemonHearsOnlyTheProtocolOfItsMesh) {
+  EXPECT_EQ(FirstBytesAtAPausedDaemon(nullptr), "P") << "the preface of HTTP/2";
+  EXPECT_EQ(FirstBytesAtAPausedDaemon(&own_), "\x16") << "a TLS handshake";
+}
+
 absl::StatusOr<NodeInfo> Probe(PeerClient* client, const std::string& address) {
   return testing::Await<NodeInfo>([&](auto done) {
     client->Probe(address, testing::SampleNode(0), absl::Seconds(15), std::move(done));

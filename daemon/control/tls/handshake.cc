@@ -78,16 +78,18 @@ class Socket {
   bool is_connected_ = false;
 };
 
-// Whether a plaintext gRPC port answers: both sides begin with their HTTP/2 settings. A side
-// without TLS asks this first, because a plaintext port would report an attempt to speak TLS.
-bool SpeaksPlaintext(int connection) {
+// Whether the port turns down a plaintext gRPC caller, as a port with TLS does. A plaintext port
+// answers with its HTTP/2 settings instead. Silence proves nothing: the daemon there may be paused
+// or overloaded, and a pause of this process interrupts the wait, too.
+bool RejectsPlaintext(int connection) {
   constexpr char kPreface[] = "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\4\0\0\0\0";
   constexpr size_t kFrameTypeAt = 3;
   constexpr char kSettings = 4;
   char frame[kFrameTypeAt + 1];
-  return send(connection, kPreface, sizeof kPreface, MSG_NOSIGNAL) == sizeof kPreface &&
-         recv(connection, frame, sizeof frame, MSG_WAITALL) == sizeof frame &&
-         frame[kFrameTypeAt] == kSettings;
+  if (send(connection, kPreface, sizeof kPreface, MSG_NOSIGNAL) != sizeof kPreface) return false;
+  const ssize_t got = recv(connection, frame, sizeof frame, MSG_WAITALL);
+  if (got < 0) return errno == ECONNRESET;
+  return got == 0 || (got == sizeof frame && frame[kFrameTypeAt] != kSettings);
 }
 
 void ShowCertificate(const TlsMaterial& own, SSL* connection) {
@@ -188,7 +190,8 @@ HandshakeResult TryHandshake(const HostPort& address, const TlsMaterial* own,
   if (own == nullptr) {
     const Socket plain(address, timeout);
     if (!plain.is_connected()) return {HandshakeFault::kNone, "", /*is_closed=*/true};
-    if (SpeaksPlaintext(plain.descriptor())) return {};
+    // A plaintext daemon would take the handshake for a caller with TLS, and warn of it.
+    if (!RejectsPlaintext(plain.descriptor())) return {};
   }
   HandshakeResult result = ShakeHands(address, own, timeout);
   if (result.fault != HandshakeFault::kOwnCertificate) return result;
