@@ -3,6 +3,7 @@
 
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
+#include <sys/stat.h>
 #include <unistd.h>
 
 #include <filesystem>
@@ -32,6 +33,57 @@ TEST(StateDirectory, KeepsItsNodeId) {
   const auto again = StateDirectory::Open(path);
   ASSERT_TRUE(again.ok()) << again.status();
   EXPECT_EQ((*again)->node_id(), first);
+}
+
+int ModeOf(const std::string& path) {
+  return static_cast<int>(std::filesystem::status(path).permissions());
+}
+
+TEST(StateDirectory, ANewOneIsPrivateWhateverTheUmask) {
+  TemporaryFolder folder;
+  const mode_t former_umask = umask(0);
+  const auto state = StateDirectory::Open(folder / "parent/state/");
+  umask(former_umask);
+  ASSERT_TRUE(state.ok()) << state.status();
+  EXPECT_EQ(ModeOf(folder / "parent"), 0755);
+  EXPECT_EQ(ModeOf(folder / "parent/state"), 0700);
+  EXPECT_EQ(ModeOf(folder / "parent/state/node_id"), 0600);
+  EXPECT_EQ(ModeOf(folder / "parent/state/lock"), 0600);
+}
+
+TEST(StateDirectory, AnExistingOneOpensAndBecomesPrivate) {
+  TemporaryFolder folder;
+  const std::string id(32, '7');
+  chmod(folder.path().c_str(), 0777);
+  chmod(folder.Write("node_id", id).c_str(), 0666);
+  const auto state = StateDirectory::Open(folder.path());
+  ASSERT_TRUE(state.ok()) << state.status();
+  EXPECT_EQ((*state)->node_id().ToString(), id);
+  EXPECT_EQ(ModeOf(folder.path()), 0711);
+  EXPECT_EQ(ModeOf(folder / "node_id"), 0600);
+}
+
+TEST(StateDirectory, OneThatHoldsOtherThingsKeepsItsMode) {
+  TemporaryFolder folder;
+  chmod(folder.path().c_str(), 0755);
+  chmod(folder.Write("members.csv", "").c_str(), 0644);
+  ASSERT_TRUE(StateDirectory::Open(folder.path()).ok());
+  EXPECT_EQ(ModeOf(folder.path()), 0755);
+  EXPECT_EQ(ModeOf(folder / "members.csv"), 0644);
+  EXPECT_EQ(ModeOf(folder / "node_id"), 0600);
+}
+
+TEST(StateDirectory, DoesNotWriteThroughALeftoverDraftOrALink) {
+  TemporaryFolder folder;
+  const std::string other = folder.Write("other", "untouched");
+  chmod(other.c_str(), 0644);
+  std::filesystem::create_symlink(other, folder / "generation.new");
+  ASSERT_TRUE(WriteGeneration(folder.path(), 3).ok());
+  EXPECT_EQ(ModeOf(folder / "generation"), 0600);
+  std::filesystem::create_symlink(other, folder / "lock");
+  EXPECT_FALSE(StateDirectory::Open(folder.path()).ok());
+  EXPECT_EQ(ReadFile(other), "untouched");
+  EXPECT_EQ(ModeOf(other), 0644);
 }
 
 TEST(StateDirectory, IsForOneDaemonAtATime) {

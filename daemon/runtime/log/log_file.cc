@@ -25,7 +25,7 @@ std::string DescribeLoss(int error) {
 absl::Status LogFile::Reopen() {
   // Does not create the folder, since that would hide a misspelt path.
   FileDescriptor file(
-      open(path_.c_str(), O_WRONLY | O_APPEND | O_CREAT | O_CLOEXEC | O_NOCTTY, 0640));
+      open(path_.c_str(), O_WRONLY | O_APPEND | O_CREAT | O_CLOEXEC | O_NOCTTY, 0600));
   if (!file.valid()) {
     const absl::Status status =
         absl::ErrnoToStatus(errno, absl::StrCat("the log file ", path_, " cannot be written"));

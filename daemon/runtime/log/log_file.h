@@ -17,8 +17,8 @@ class LogFile final : public spdlog::sinks::base_sink<std::mutex> {
   // Call Reopen before the first line.
   explicit LogFile(std::string path) : path_(std::move(path)) {}
 
-  // Opens the file at the path, and creates it if it is missing. After an error lines still go to
-  // the old file; the message names the file and says what to do.
+  // Opens the file at the path, and creates it with mode 0600 if it is missing. After an error
+  // lines still go to the old file; the message names the file and says what to do.
   absl::Status Reopen();
 
  private:

@@ -32,8 +32,9 @@ absl::Status ReplaceFile(const std::string& folder, const std::string& name,
                          absl::string_view text) {
   const std::string path = folder + "/" + name;
   const std::string draft = path + ".new";
+  unlink(draft.c_str());  // a leftover draft would pass on its mode, and a link would be followed
   {
-    const FileDescriptor file(open(draft.c_str(), O_WRONLY | O_CREAT | O_TRUNC | O_CLOEXEC, 0600));
+    const FileDescriptor file(open(draft.c_str(), O_WRONLY | O_CREAT | O_EXCL | O_CLOEXEC, 0600));
     if (!file.valid()) return FileError("cannot create", draft);
     while (!text.empty()) {  // after a short write, the next one gives the reason
       const ssize_t written = write(file.get(), text.data(), text.size());

@@ -10,6 +10,7 @@
 #include <filesystem>
 #include <system_error>
 
+#include "absl/algorithm/container.h"
 #include "absl/status/status.h"
 #include "absl/strings/ascii.h"
 #include "absl/strings/numbers.h"
@@ -25,10 +26,46 @@ constexpr size_t kNodeIdFileBytesMax = 256;
 constexpr char kGenerationFile[] = "generation";
 constexpr size_t kGenerationFileBytesMax = 32;
 
+// Others may pass through the new folders, because the attach socket may lie in one of them. The
+// creation of `path` itself reports any error.
+void CreateParents(const std::filesystem::path& path) {
+  std::filesystem::path parent;
+  // A path that ends in a slash has an empty last part.
+  for (const auto& part : (path.has_filename() ? path : path.parent_path()).parent_path()) {
+    parent /= part;
+    mkdir(parent.c_str(), 0755);
+  }
+}
+
+// A folder that mkdir or a restored backup has made is often open to other users. This closes the
+// daemon's files, and the folder, too, unless it also holds other things, as /tmp does. Others may
+// still pass through it to an attach socket. Errors are ignored, because a volume may belong to
+// another user or have no modes.
+void MakePrivate(const std::string& folder) {
+  using std::filesystem::perms;
+  constexpr perms kShared =
+      perms::group_read | perms::group_write | perms::others_read | perms::others_write;
+  std::error_code error;
+  bool holds_other_things = false;
+  for (std::filesystem::directory_iterator entry(folder, error), end; entry != end;
+       entry.increment(error)) {
+    const std::filesystem::path& file = entry->path();
+    const std::string name = file.stem().string();  // without the ".new" of a draft
+    const bool is_own = (!file.has_extension() || file.extension() == ".new") &&
+                        (name == "lock" || absl::c_linear_search(kStateFiles, name));
+    holds_other_things |= !is_own;
+    if (is_own && !entry->is_symlink(error) && entry->is_regular_file(error)) {
+      std::filesystem::permissions(file, kShared, std::filesystem::perm_options::remove, error);
+    }
+  }
+  if (holds_other_things) return;
+  std::filesystem::permissions(folder, kShared, std::filesystem::perm_options::remove, error);
+}
+
 // Locks the lock file by flock. Its content, the process id, is only for people.
 absl::StatusOr<FileDescriptor> Lock(const std::string& folder) {
   const std::string path = folder + "/lock";
-  FileDescriptor file(open(path.c_str(), O_RDWR | O_CREAT | O_CLOEXEC, 0600));
+  FileDescriptor file(open(path.c_str(), O_RDWR | O_CREAT | O_CLOEXEC | O_NOFOLLOW, 0600));
   if (!file.valid()) return FileError("cannot create", path);
   if (flock(file.get(), LOCK_EX | LOCK_NB) != 0) {
     if (errno != EWOULDBLOCK) return FileError("cannot lock", path);
@@ -78,13 +115,13 @@ absl::Status WriteGeneration(const std::string& folder, uint64_t generation) {
 }
 
 absl::StatusOr<std::unique_ptr<StateDirectory>> StateDirectory::Open(const std::string& path) {
-  std::error_code error;
-  std::filesystem::create_directories(std::filesystem::path(path).parent_path(), error);
+  CreateParents(path);
   if (mkdir(path.c_str(), 0700) != 0 && errno != EEXIST) {
     return FileError("cannot create the state directory", path);
   }
   absl::StatusOr<FileDescriptor> lock = Lock(path);
   if (!lock.ok()) return lock.status();
+  MakePrivate(path);
   absl::StatusOr<NodeId> id = ReadNodeId(path + "/node_id");
   if (absl::IsNotFound(id.status())) {
     id = NodeId{RandomBits(), RandomBits()};

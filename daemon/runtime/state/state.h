@@ -17,11 +17,11 @@ constexpr const char* kStateFiles[] = {"node_id", "generation", "members"};
 
 class StateDirectory {
  public:
-  // Creates `path` and its parents if they are missing (mode 0700), locks it, and reads node_id and
-  // generation; a new folder gets a new node_id. The destructor releases the lock, and so does the
-  // end of the process. FailedPrecondition: another daemon has locked the folder, or node_id is
-  // damaged. Other errors have the operating system's code. The messages name the file and say what
-  // to do.
+  // Creates `path` (mode 0700) and its parents if they are missing, locks it, closes it to other
+  // users, and reads node_id and generation; a new folder gets a new node_id. The destructor
+  // releases the lock, and so does the end of the process. FailedPrecondition: another daemon has
+  // locked the folder, or node_id is damaged. Other errors have the operating system's code. The
+  // messages name the file and say what to do.
   static absl::StatusOr<std::unique_ptr<StateDirectory>> Open(const std::string& path);
 
   StateDirectory(const StateDirectory&) = delete;
