@@ -18,8 +18,8 @@ struct CheckpointHead {
   weightmesh_record record = {};  // the state of the library's sync schedule, if it has one
 };
 
-// Replaces the file atomically, so several replicas may write the same path. Returns an error
-// message, or "" after a success.
+// Replaces the file atomically, so several replicas may write the same path. The file keeps its
+// permissions. Returns an error message, or "" after a success.
 std::string WriteCheckpoint(const std::string& path, const CheckpointHead& head,
                             std::span<const float> weights);
 

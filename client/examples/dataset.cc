@@ -2,12 +2,14 @@
 #include "client/examples/dataset.h"
 
 #include <algorithm>
+#include <array>
 #include <cerrno>
 #include <cmath>
 #include <cstdlib>
 #include <cstring>
 #include <fstream>
 #include <numeric>
+#include <sstream>
 #include <stdexcept>
 #include <utility>
 
@@ -26,9 +28,13 @@ Bounds BoundsOf(ScoreOn score_on) {
   return score_on == ScoreOn::kTest ? Bounds{16000, kFileRows} : Bounds{14000, 16000};
 }
 
-// The fields between commas, semicolons or tabs, without the quotes and spaces around them.
-std::vector<std::string> FieldsOf(const std::string& line) {
-  constexpr char kPadding[] = " \"'\r";
+// The fields of a line, without the quotes and spaces around them and without empty ones at its
+// end. Where semicolons or tabs separate the fields, a comma is a decimal comma.
+std::vector<std::string> FieldsOf(std::string line) {
+  constexpr char kPadding[] = " \t\"'";
+  line.erase(line.find_last_not_of(" \t") + 1);
+  const bool has_decimal_commas = line.find_first_of(";\t") != std::string::npos;
+  if (has_decimal_commas) std::ranges::replace(line, ',', '.');
   std::vector<std::string> fields;
   for (size_t begin = 0, end = 0; end != std::string::npos; begin = end + 1) {
     end = line.find_first_of(",;\t", begin);
@@ -36,26 +42,46 @@ std::vector<std::string> FieldsOf(const std::string& line) {
     field.erase(field.find_last_not_of(kPadding) + 1);
     field.erase(0, field.find_first_not_of(kPadding));
   }
+  while (!fields.empty() && fields.back().empty()) fields.pop_back();
   return fields;
 }
 
-// Appends the row in a line "T,2,8,…" (a letter and kFeatures integers from 0 to 15). Returns false
-// if the line has another form; `rows` is then not usable.
-bool ParseLine(const std::string& line, Rows* rows) {
-  const std::vector<std::string> fields = FieldsOf(line);
-  const std::string& label = fields[0];
-  if (fields.size() != 1 + kFeatures || label.size() != 1 || label < "A" || label > "Z")
-    return false;
-  for (size_t k = 1; k < fields.size(); ++k) {
-    char* end = nullptr;
-    const long value = std::strtol(fields[k].c_str(), &end, 10);
-    if (fields[k].empty() || *end != '\0' || value < 0 || value > kFeatureMax) return false;
-    rows->inputs.push_back(static_cast<float>(value));
+// Appends the row "T,2,8,…": a letter and kFeatures whole numbers from 0 to 15, which may be spelt
+// like 3.0. Returns "", or what is wrong with the row; `rows` is then unchanged.
+std::string AppendRow(const std::vector<std::string>& fields, Rows* rows) {
+  if (fields.size() != 1 + kFeatures) {
+    return "it has " + std::to_string(fields.size()) + " columns";
   }
+  const std::string& label = fields[0];
+  if (label.size() != 1 || label < "A" || label > "Z") return "column 1 is no capital letter";
+  std::array<float, kFeatures> inputs{};
+  for (size_t k = 1; k < fields.size(); ++k) {
+    const char* const begin = fields[k].c_str();
+    char* end = nullptr;
+    const double value = std::strtod(begin, &end);
+    const bool is_number = end != begin && end == begin + fields[k].size();
+    if (!is_number || value != std::floor(value) || value < 0 || value > kFeatureMax) {
+      return "column " + std::to_string(k + 1) + " is no whole number from 0 to 15";
+    }
+    inputs[k - 1] = static_cast<float>(value);
+  }
+  rows->inputs.insert(rows->inputs.end(), inputs.begin(), inputs.end());
   rows->labels.push_back(label[0] - 'A');
-  return true;
+  return "";
 }
 
+// The lines of a text, whether they end in LF, CR LF or CR.
+std::vector<std::string> LinesOf(std::istream& text) {
+  std::vector<std::string> lines;
+  for (std::string piece; std::getline(text, piece);) {
+    std::istringstream parts(piece.ends_with('\r') ? piece : piece + '\r');
+    for (std::string line; std::getline(parts, line, '\r');) lines.push_back(line);
+  }
+  return lines;
+}
+
+// Skips empty rows, and the titles above the first row of data. The number of rows is known, so a
+// damaged row cannot pass for a title.
 Rows ReadFile(const std::string& path) {
   static const std::string kCure =
       "; give the UCI file letter-recognition.data with --data (the weightmesh sources keep it in "
@@ -66,20 +92,29 @@ Rows ReadFile(const std::string& path) {
                              kCure);
   }
   Rows rows;
-  std::string line;
-  bool has_blank_line = false;  // an error only if a row follows
-  while (std::getline(file, line)) {
-    if (line.starts_with("\xEF\xBB\xBF")) line.erase(0, 3);  // a spreadsheet's byte order mark
-    if (line.find_first_not_of(" \t\r") == std::string::npos) {
-      has_blank_line = true;
-    } else if (has_blank_line || !ParseLine(line, &rows)) {
-      throw std::runtime_error("data file '" + path + "', line " + std::to_string(rows.size() + 1) +
-                               ": expected a capital letter and 16 integers of 0-15" + kCure);
+  size_t line_number = 0;
+  std::string problem;  // of the last line that is not a row of data
+  for (std::string& line : LinesOf(file)) {
+    ++line_number;
+    if (line.starts_with("\xFF\xFE") || line.starts_with("\xFE\xFF")) {
+      throw std::runtime_error("data file '" + path + "' is in UTF-16; save it as UTF-8");
     }
+    if (line.starts_with("\xEF\xBB\xBF")) line.erase(0, 3);  // a spreadsheet's byte order mark
+    const std::vector<std::string> fields = FieldsOf(line);
+    const std::string wrong = fields.empty() ? "" : AppendRow(fields, &rows);
+    if (wrong.empty()) continue;
+    problem = "line " + std::to_string(line_number) +
+              ": expected a capital letter and 16 whole numbers, but " + wrong;
+    if (rows.size() > 0) throw std::runtime_error("data file '" + path + "', " + problem + kCure);
+  }
+  if (file.bad()) {
+    throw std::runtime_error("cannot read data file '" + path + "': " + std::strerror(errno) +
+                             kCure);
   }
   if (rows.size() != kFileRows) {
     throw std::runtime_error("data file '" + path + "' has " + std::to_string(rows.size()) +
-                             " rows instead of " + std::to_string(kFileRows) + kCure);
+                             " rows instead of " + std::to_string(kFileRows) +
+                             (problem.empty() ? "" : " (skipped " + problem + ")") + kCure);
   }
   return rows;
 }

@@ -85,9 +85,49 @@ TEST(LoadLetter, ReadsWhatSpreadsheetsWrite) {
   }
 }
 
+TEST(LoadLetter, SkipsTitlesAndEmptyRowsAndReadsDecimals) {
+  struct Form {
+    const char* top;
+    const char* separator;
+    const char* decimals;
+    const char* line_end;
+  };
+  for (const Form& form :
+       {Form{"lettr,x-box,y-box\n", ",", "", "\n"},
+        {"Letters of 1991\n\n0,1,2,3,4,5,6,7,8,9,10,11,12,13,14,15,16\n", ",", "", "\n"},
+        {"", ",", ".0", "\n"},
+        {"", ";", ",00", ";\r"},
+        {"", ",", "", "\n,,,\n\n"}}) {
+    std::ifstream plain(LetterFile());
+    std::string text = form.top;
+    for (std::string line; std::getline(plain, line); text += form.line_end) {
+      std::istringstream numbers(line.substr(2));
+      text += line[0];
+      for (std::string number; std::getline(numbers, number, ',');) {
+        text += form.separator + number + form.decimals;
+      }
+    }
+    const Split split = LoadLetter(TextFile(text).path(), ScoreOn::kTest);
+    EXPECT_EQ(split.train.inputs, Letter().train.inputs);
+    EXPECT_EQ(split.score.labels, Letter().score.labels);
+  }
+}
+
+TEST(LoadLetter, DoesNotTakeADamagedFirstRowForATitle) {
+  std::ostringstream whole;
+  whole << "title\nT" << std::ifstream(LetterFile()).rdbuf();
+  EXPECT_THAT(ErrorOf(TextFile(whole.str()).path()),
+              AllOf(HasSubstr("19999 rows"), HasSubstr("line 2:"), HasSubstr("column 1 ")));
+}
+
+TEST(LoadLetter, NamesUtf16) {
+  EXPECT_THAT(ErrorOf(TextFile("\xFF\xFET").path()), HasSubstr("UTF-16; save it as UTF-8"));
+}
+
 TEST(LoadLetter, NamesAMissingFileAndTheCure) {
   EXPECT_THAT(ErrorOf("/nowhere/letters"),
               AllOf(HasSubstr("/nowhere/letters"), HasSubstr("No such file"), HasSubstr("--data")));
+  EXPECT_THAT(ErrorOf("/"), HasSubstr("Is a directory"));
 }
 
 TEST(LoadLetter, NamesTheLineThatIsWrong) {
@@ -95,7 +135,9 @@ TEST(LoadLetter, NamesTheLineThatIsWrong) {
   EXPECT_THAT(ErrorOf(TextFile(good + good).path()), HasSubstr("has 2 rows instead of 20000"));
   for (const char* bad :
        {"t,2,8,3,5,1,8,13,0,6,6,10,8,0,8,0,8", "T,2,8,3", "T,2,8,3,5,1,8,13,0,6,6,10,8,0,8,0,16",
-        "T,2,8,3,5,1,8,13,0,6,6,10,8,0,8,0,8,9", "T,2,x,3,5,1,8,13,0,6,6,10,8,0,8,0,8", ""}) {
+        "T,2,8,3,5,1,8,13,0,6,6,10,8,0,8,0,8,9", "T,2,x,3,5,1,8,13,0,6,6,10,8,0,8,0,8",
+        "T,2,8.5,3,5,1,8,13,0,6,6,10,8,0,8,0,8", "T,2,nan,3,5,1,8,13,0,6,6,10,8,0,8,0,8",
+        "T,2,,3,5,1,8,13,0,6,6,10,8,0,8,0,8"}) {
     EXPECT_THAT(ErrorOf(TextFile(good + bad + "\n" + good).path()), HasSubstr("line 2:")) << bad;
   }
 }
