@@ -221,13 +221,25 @@ Proxy ProxyFor(const v1::DaemonConfig& config) {
   return proxy.value_or(Proxy{});
 }
 
+// Waits like WaitForEnd, and meanwhile returns free memory to the kernel. gRPC buffers a whole
+// request in small blocks before it checks the size. When it frees those, glibc by itself returns
+// none that lie below a block that is still in use.
+int TrimMemoryUntilEnd(const sigset_t& signals) {
+  // A shorter interval makes the kernel clear more pages that the next messages need again.
+  constexpr absl::Duration kTrimInterval = absl::Seconds(5);
+  while (true) {
+    if (const int signal_number = WaitForEnd(signals, kTrimInterval)) return signal_number;
+    malloc_trim(0);
+  }
+}
+
 // Waits for a signal, and stops the node.
 void AwaitEnd(Node* node, const v1::DaemonConfig& config, const std::atomic<bool>& drains,
               const sigset_t& signals, Notifier* notifier) {
   if (absl::Status told = notifier->Ready(node->address()); !told.ok()) {
     spdlog::warn("{}", std::string(told.message()));
   }
-  const int first = WaitForEnd(signals);
+  const int first = TrimMemoryUntilEnd(signals);
   const auto deadline = absl::Milliseconds(static_cast<int64_t>(config.drain_deadline_ms()));
   notifier->Stopping(kStopLimit + (drains ? deadline : absl::ZeroDuration())).IgnoreError();
   if (drains) {

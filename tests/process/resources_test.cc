@@ -6,9 +6,11 @@
 #include <signal.h>
 #include <sys/resource.h>
 
+#include <array>
 #include <chrono>
 #include <filesystem>
 #include <fstream>
+#include <future>
 #include <iterator>
 #include <memory>
 
@@ -16,6 +18,7 @@
 #include "absl/strings/numbers.h"
 #include "absl/strings/str_cat.h"
 #include "tests/process/testing/daemon.h"
+#include "tests/process/testing/footprint.h"
 #include "tests/process/testing/mesh.h"
 #include "tests/process/testing/programs.h"
 #include "tests/process/testing/trainers.h"
@@ -158,6 +161,33 @@ TEST_F(ResourcesTest, OutOfMemory) {
   EXPECT_THAT(beyond.message, AllOf(HasSubstr("limits.arena_bytes_max"), HasSubstr("half of ")));
   EXPECT_TRUE(AwaitAttach(mesh_.socket(0)));
   ExpectUndisturbed();
+}
+
+TEST(HugeRequests, TheirMemoryReturnsToTheKernel) {
+  constexpr uint64_t kRequestBytes = 64 * kMiB;
+  const TemporaryFolder folder;
+  const Daemon daemon(folder.path());
+  const auto stub = v1::MeshService::NewStub(
+      grpc::CreateChannel(daemon.Address(), grpc::InsecureChannelCredentials()));
+  const long before_kb = FootprintOf(daemon.pid()).resident_kb;
+  v1::GetStatsRequest request;
+  request.mutable_run_id()->assign(kRequestBytes, 'x');
+  const auto ask = [&] {
+    grpc::ClientContext context;
+    v1::Stats stats;
+    return stub->GetStats(&context, request, &stats).error_code();
+  };
+  // The blocks of simultaneous requests lie among others that stay in use.
+  for (int round = 0; round < 3; ++round) {
+    std::array<std::future<grpc::StatusCode>, 4> calls;
+    for (auto& call : calls) call = std::async(std::launch::async, ask);
+    for (auto& call : calls) EXPECT_EQ(call.get(), grpc::StatusCode::RESOURCE_EXHAUSTED);
+  }
+  const auto kept_bytes = [&] {
+    return (FootprintOf(daemon.pid()).resident_kb - before_kb) * 1024;
+  };
+  EXPECT_TRUE(!kResidentMemoryIsOwn || Await([&] { return kept_bytes() < long{kRequestBytes}; }))
+      << kept_bytes();
 }
 
 TEST(FullDisk, ALogThatTakesNothing) {
