@@ -1,7 +1,6 @@
 // The one watch of the process.
 #include "daemon/control/access/refused_callers.h"
 
-#include <netdb.h>
 #include <netinet/in.h>
 #include <netinet/tcp.h>
 #include <sys/socket.h>
@@ -13,9 +12,9 @@
 #include "absl/base/thread_annotations.h"
 #include "absl/strings/str_cat.h"
 #include "absl/strings/string_view.h"
-#include "absl/strings/strip.h"
 #include "absl/time/clock.h"
 #include "absl/time/time.h"
+#include "daemon/control/base/address.h"
 #include "daemon/control/tls/certificate.h"
 #include "daemon/core/base/mutex.h"
 
@@ -68,21 +67,6 @@ RefusedCallers& TheWatch() {
   return watch;
 }
 
-// The host of one end of a connection, as a number, and its port.
-std::pair<std::string, uint16_t> EndOf(int connection, decltype(getpeername) get_name) {
-  sockaddr_storage address{};
-  socklen_t size = sizeof address;
-  char host[NI_MAXHOST] = "?";
-  if (get_name(connection, reinterpret_cast<sockaddr*>(&address), &size) != 0) return {host, 0};
-  getnameinfo(reinterpret_cast<const sockaddr*>(&address), size, host, sizeof host, nullptr, 0,
-              NI_NUMERICHOST);
-  const in_port_t port = address.ss_family == AF_INET6
-                             ? reinterpret_cast<const sockaddr_in6*>(&address)->sin6_port
-                             : reinterpret_cast<const sockaddr_in*>(&address)->sin_port;
-  constexpr absl::string_view kMappedV4 = "::ffff:";
-  return {std::string(absl::StripPrefix(host, kMappedV4)), ntohs(port)};
-}
-
 }  // namespace
 
 void WatchRefusedCallers(uint16_t port, bool speaks_tls, std::function<void(std::string)> report) {
@@ -93,7 +77,7 @@ void IgnoreRefusedCallers() { TheWatch().Watch(0, false, nullptr); }
 
 void NoteAccepted(int listening, int connection) {
   RefusedCallers& watch = TheWatch();
-  if (watch.port() == 0 || EndOf(connection, getsockname).second != watch.port()) return;
+  if (watch.port() == 0 || OwnEndOf(connection).port != watch.port()) return;
   // From now on the kernel holds a connection back until its first byte is there.
   const int seconds = 1;
   setsockopt(listening, IPPROTO_TCP, TCP_DEFER_ACCEPT, &seconds, sizeof seconds);
@@ -101,7 +85,7 @@ void NoteAccepted(int listening, int connection) {
   if (recv(connection, &first, 1, MSG_PEEK | MSG_DONTWAIT) != 1) return;
   const bool caller_speaks_tls = first == kTlsHandshake;
   if (caller_speaks_tls == watch.speaks_tls()) return;
-  const std::string host = EndOf(connection, getpeername).first;
+  const std::string host = OtherEndOf(connection).host;
   watch.Report(host, absl::StrCat("a caller at ", host, " speaks ",
                                   caller_speaks_tls ? "TLS, and this daemon plaintext"
                                                     : "plaintext, and this daemon TLS",
