@@ -130,12 +130,13 @@ class Lines(TokenTest):
         options = "--regime=pretraining", "--site=office", "--daemon-option=--log-level=info"
         tells = python(TELLS_ENVIRONMENT + "; time.sleep(600)")
         variables = {"WEIGHTMESH_RUN_ID": name, "WEIGHTMESH_STOP_RETURNS": "1"}
-        first = self.launch(*FIRST, *options, *shared, *tells, **variables)
+        first = self.launch(*FIRST, *options, "--trusted-fabric", *shared, *tells, **variables)
         line = first.says(r"(?s)^    (\S.*sleep\(600\)')\n")[1]
         (environment,) = self.paste(line).events("ready")
         variables["WEIGHTMESH_REGIME"] = "pretraining"
         self.assertEqual({name: environment.get(name) for name in variables}, variables)
         self.assertEqual(re.findall(r"--(?:daemon-option|site)\S*", line), shared)
+        self.assertIn(" --trusted-fabric ", line)
 
     def test_a_notebook_takes_a_line_with_variables(self) -> None:
         first = self.launch(*FIRST, *WAITS, WEIGHTMESH_TOKEN=TOKEN, WEIGHTMESH_RUN_ID="a b")

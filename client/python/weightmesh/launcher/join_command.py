@@ -26,6 +26,7 @@ _DAEMON_OPTIONS = {
     "--require-encryption",
     "--sync-interval-ms",
     "--transport",
+    "--trusted-fabric",
 }
 
 
@@ -55,6 +56,8 @@ def _options(request: Request) -> list[str]:
         options.append("--ranks")
     if request.restarts_max > 0:
         options += ["--max-restarts", str(request.restarts_max)]
+    if request.trusted_fabric:
+        options.append("--trusted-fabric")
     if request.regime:
         options += ["--regime", request.regime]
     return options + _shared_daemon_options(request.daemon_options)
