@@ -22,13 +22,13 @@
 namespace weightmesh::control_page {
 
 constexpr uint32_t kMagic = 0x31434d57;  // "WMC1"
-constexpr uint32_t kVersion = 4;
+constexpr uint32_t kVersion = 5;
 
 constexpr uint32_t kSlotsMax = 8;
 constexpr uint32_t kSlotsDefault = 3;
 constexpr uint32_t kCommandsMax = 64;  // a power of two
 constexpr uint32_t kScalarsMax = 16;
-constexpr uint32_t kScalarNameBytesMax = 32;  // with the ending NUL
+constexpr uint32_t kScalarNameBytesMax = 64;  // with the ending NUL
 
 // A slot word is round << 2 | SlotState. A fresh slot is (0, kReadable).
 enum class SlotState : uint64_t {
@@ -98,7 +98,7 @@ struct Scalar {
   char name[kScalarNameBytesMax];
   std::atomic<uint64_t> value_bits;  // of a double
 };
-static_assert(sizeof(Scalar) == 40);
+static_assert(sizeof(Scalar) == 72);
 
 // Written by the daemon when it freezes a round; valid for the round in collected_round.
 struct CollectedSegment {
@@ -209,7 +209,7 @@ static_assert(offsetof(ControlPage, commands_taken) == 256);
 static_assert(offsetof(ControlPage, slot_words) == 320);
 static_assert(offsetof(ControlPage, commands) == 384);
 static_assert(offsetof(ControlPage, scalars) == 2432);
-static_assert(sizeof(ControlPage) == 3072);
+static_assert(sizeof(ControlPage) == 3584);
 
 // The tables follow the page: CollectedSegment[rows], then MixedSegment[rows]. Each pull of a round
 // has a row: that of a segment from its nth peer (from 0) is nth × segments + segment.

@@ -7,11 +7,11 @@
 #include <cmath>
 #include <cstring>
 
-#include "absl/strings/ascii.h"
 #include "absl/strings/str_cat.h"
 #include "absl/strings/string_view.h"
 #include "daemon/core/base/check.h"
 #include "daemon/core/messages/sync_message.h"
+#include "proto/printable_text.h"
 
 namespace weightmesh {
 
@@ -152,10 +152,7 @@ std::vector<std::pair<std::string, double>> CommandReader::Scalars() const {
     std::atomic_signal_fence(std::memory_order_seq_cst);
     const auto* end = static_cast<const char*>(std::memchr(name, 0, sizeof name));
     if (end == nullptr || end == name) continue;
-    const bool printable = std::all_of(static_cast<const char*>(name), end, [](char c) {
-      return absl::ascii_isprint(static_cast<unsigned char>(c));
-    });
-    if (!printable) continue;
+    if (!utf8::IsPrintable(name)) continue;
     const uint64_t bits = page.scalars[i].value_bits.load(std::memory_order_relaxed);
     scalars.emplace_back(std::string(name, static_cast<size_t>(end - name)),
                          std::bit_cast<double>(bits));

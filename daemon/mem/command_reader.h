@@ -35,7 +35,7 @@ class CommandReader {
   void ExpectMixed(Round round, absl::Span<const FrozenSegment> segments);
 
   // The numbers that the trainer reports, in the order in which they first appeared. Rows whose
-  // name is not printable ASCII are left out.
+  // name is not printable UTF-8 are left out.
   std::vector<std::pair<std::string, double>> Scalars() const;
 
  private:

@@ -27,7 +27,8 @@ absl::Status CheckName(absl::string_view field, const std::string& name, size_t 
   if (!IsCleanText(name)) {
     return absl::InvalidArgumentError(
         absl::StrCat(field, " '", absl::CHexEscape(name),
-                     "' has control characters or is not UTF-8; use printable UTF-8"));
+                     "' has control characters or is not UTF-8; use printable UTF-8 "
+                     "without invisible characters"));
   }
   return absl::OkStatus();
 }

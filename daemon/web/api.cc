@@ -10,10 +10,14 @@
 #include "absl/strings/str_cat.h"
 #include "daemon/control/base/json.h"
 #include "daemon/control/mesh/convert_mesh.h"
+#include "daemon/core/base/clean_text.h"
 #include "daemon/web/question.h"
 
 namespace weightmesh {
 namespace {
+
+// An error message repeats at most this much of what the caller has sent.
+constexpr size_t kEchoBytesMax = 64;
 
 std::string Text(const Parameters& parameters, const std::string& name) {
   const auto found = parameters.find(name);
@@ -26,8 +30,9 @@ absl::StatusOr<Number> NumberOf(const Parameters& parameters, const std::string&
   const std::string text = Text(parameters, name);
   Number number = 0;
   if (text.empty() || absl::SimpleAtoi(text, &number)) return number;
-  return absl::InvalidArgumentError(
-      absl::StrCat("the parameter ", name, " is \"", text, "\"; give a whole number from 0"));
+  return absl::InvalidArgumentError(absl::StrCat("the parameter ", name, " is \"",
+                                                 CleanText(text, kEchoBytesMax),
+                                                 "\"; give a whole number from 0"));
 }
 
 template <typename T>
@@ -124,7 +129,7 @@ absl::StatusOr<std::string> AnswerApi(absl::string_view command, const Parameter
         Question<ConfigReport>([&](auto done) { source->Config(std::move(done)); }).Await());
   }
   return absl::NotFoundError(absl::StrCat(
-      "there is no /api/", command,
+      "there is no /api/", CleanText(command, kEchoBytesMax),
       "; there are topology, stats, links, runs, status, config, events, schedule and curves"));
 }
 

@@ -6,6 +6,7 @@
 #include <google/protobuf/util/json_util.h>
 #include <gtest/gtest.h>
 #include <spdlog/logger.h>
+#include <sys/stat.h>
 
 #include <filesystem>
 
@@ -53,6 +54,28 @@ TEST(Log, JsonLinesStayOneValidObjectWhateverTheMessage) {
   EXPECT_THAT(object.fields().at("message").string_value(),
               AllOf(HasSubstr("q\" b\\ n\n t\t c\x01 d\x7f \xc3\xa9 bad\xEF\xBF\xBD\xEF\xBF\xBD"),
                     HasSubstr("cut\xEF\xBF\xBD")));
+}
+
+TEST(Log, EscapesBidirectionalAndInvisibleCharacters) {
+  TemporaryFolder folder;
+  const auto logger = MakeLogger(Config(folder / "log", v1::Log::FORMAT_TEXT));
+  ASSERT_TRUE(logger.ok()) << logger.status();
+  (*logger)->info("a\u202eb\u200bc");
+  EXPECT_THAT(ReadFile(folder / "log"), HasSubstr(" a\\u202eb\\u200bc\n"));
+}
+
+TEST(Log, ItsFileIsPrivateAlsoAfterARotation) {
+  TemporaryFolder folder;
+  const std::string file = folder / "log";
+  const mode_t former_umask = umask(0);
+  const auto logger = MakeLogger(Config(file, v1::Log::FORMAT_TEXT));
+  ASSERT_TRUE(logger.ok()) << logger.status();
+  std::filesystem::rename(file, file + ".1");
+  EXPECT_TRUE(ReopenLog(logger->get()).ok());
+  umask(former_umask);
+  for (const std::string& path : {file, file + ".1"}) {
+    EXPECT_EQ(std::filesystem::status(path).permissions(), std::filesystem::perms{0600}) << path;
+  }
 }
 
 TEST(Log, LinesBelowTheLevelAreLeftOut) {

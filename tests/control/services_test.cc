@@ -149,6 +149,16 @@ TEST_F(Services, UnknownRunNamesTheKnownOnes) {
   }
 }
 
+TEST_F(Services, AHugeRunIdStillGetsItsCause) {
+  v1::GetStatsRequest request;
+  request.set_run_id("\u202e" + std::string(20'000, 'x'));
+  v1::Stats stats;
+  const grpc::Status status = Call([&](auto* c) { return mesh_->GetStats(c, request, &stats); });
+  EXPECT_EQ(status.error_code(), grpc::StatusCode::NOT_FOUND);
+  EXPECT_THAT(status.error_message(), HasSubstr("run \"???xx"));
+  EXPECT_THAT(status.error_message(), HasSubstr("x…\" is not known to this daemon; it knows"));
+}
+
 TEST(UnknownRun, NamesAtMostSixteen) {
   EXPECT_THAT(std::string(UnknownRun("x", {}).message()), HasSubstr("it knows no run yet"));
   std::vector<RunSnapshot> known(18, testing::SampleRun());
@@ -168,6 +178,16 @@ TEST_F(Services, TheSourcesRefusalReachesTheCaller) {
   status = Call([&](auto* c) { return mesh_->ListRuns(c, {}, &runs); });
   EXPECT_EQ(status.error_code(), grpc::StatusCode::RESOURCE_EXHAUSTED);
   EXPECT_EQ(status.error_message(), "the core's queue is full");
+}
+
+TEST_F(Services, ALongRefusalIsCutSoThatItReachesTheCaller) {
+  std::string message = "the cause";
+  for (int k = 0; k < 10'000; ++k) message += "é";  // gRPC sends six bytes for it
+  source_.FailWith(absl::InvalidArgumentError(message));
+  v1::RunList runs;
+  const grpc::Status status = Call([&](auto* c) { return mesh_->ListRuns(c, {}, &runs); });
+  EXPECT_EQ(status.error_code(), grpc::StatusCode::INVALID_ARGUMENT);
+  EXPECT_THAT(status.error_message(), HasSubstr("the causeé"));
 }
 
 TEST_F(Services, EveryPeerMethodAnswers) {

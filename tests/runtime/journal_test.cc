@@ -43,5 +43,14 @@ TEST(Journal, KeepsTheNewestAndCountsTheOthers) {
   EXPECT_EQ(journal.After(5).lost, 0u);
 }
 
+TEST(Journal, KeepsOnlyWholePrintableCharacters) {
+  Journal journal;
+  journal.Add(absl::UnixEpoch(), false, "a\u202eb");
+  const std::string head(Journal::kTextBytesMax - 4, 'x');
+  journal.Add(absl::UnixEpoch(), false, head + "网网");
+  EXPECT_EQ(journal.After(0).events.at(0).text, "a???b");
+  EXPECT_EQ(journal.After(0).events.at(1).text, head + "…");
+}
+
 }  // namespace
 }  // namespace weightmesh

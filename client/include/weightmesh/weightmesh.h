@@ -392,7 +392,8 @@ WEIGHTMESH_API weightmesh_status weightmesh_consensus(weightmesh_handle* handle,
                                                       weightmesh_agreement* result);
 
 /* Shows `value` as `name` in the statistics of the daemon, and enters it into the run's mean. At
- * most 16 names, each of at most 31 bytes of printable ASCII. */
+ * most 16 names, each of at most 63 bytes of printable UTF-8. For any other name the result is
+ * WEIGHTMESH_INVALID, and the training can go on. */
 WEIGHTMESH_API weightmesh_status weightmesh_report(weightmesh_handle* handle, const char* name,
                                                    double value);
 

@@ -99,6 +99,7 @@ class Replica {
         drained_(other.drained_),
         first_round_(other.first_round_),
         blob_(std::move(other.blob_)),
+        metric_warning_(std::move(other.metric_warning_)),
         progress_(std::move(other.progress_)),
         stream_(other.stream_),
         data_(std::move(other.data_)) {}
@@ -108,6 +109,7 @@ class Replica {
     std::swap(drained_, other.drained_);
     std::swap(first_round_, other.first_round_);
     std::swap(blob_, other.blob_);
+    std::swap(metric_warning_, other.metric_warning_);
     std::swap(progress_, other.progress_);
     std::swap(stream_, other.stream_);
     std::swap(data_, other.data_);
@@ -195,11 +197,20 @@ class Replica {
     return totals.heard_step > totals.step ? totals.heard_step : totals.step;
   }
 
-  // Shows `value` as `name` in the statistics of the daemon. At most 16 names of at most 31 bytes.
-  void Report(const char* name, double value) { Check(weightmesh_report(handle_, name, value)); }
-  void Report(const std::string& name, double value) { Report(name.c_str(), value); }
+  // Shows `value` as `name` in the statistics of the daemon. There may be 16 names, each of at most
+  // 63 bytes of printable UTF-8. Others are skipped, and the next round warns of the first one.
+  void Report(const char* name, double value) {
+    const weightmesh_status status = weightmesh_report(handle_, name, value);
+    if (status != WEIGHTMESH_INVALID || name == nullptr || handle_ == nullptr) return Check(status);
+    SkipMetric(weightmesh_message(handle_));
+  }
+  void Report(const std::string& name, double value) {
+    if (HasNul(name)) return SkipMetric("the name has a NUL character: remove it");
+    Report(name.c_str(), value);
+  }
   // The run's mean of `name`, as weightmesh_reported gives it; none if no value is known.
   std::optional<double> Reported(const std::string& name) {
+    if (HasNul(name)) return std::nullopt;
     double mean = 0;
     uint32_t replicas = 0;
     Check(weightmesh_reported(handle_, name.c_str(), &mean, &replicas));
@@ -223,7 +234,7 @@ class Replica {
   // success.
   void ReportCheckpoint(uint64_t request, uint64_t step, const std::string& path,
                         const std::string& error = {}) {
-    CheckLocal(weightmesh_report_checkpoint(handle_, request, step, path.c_str(),
+    CheckLocal(weightmesh_report_checkpoint(handle_, request, step, CText("path", path),
                                             error.empty() ? nullptr : error.c_str()));
   }
   // On a course: sets Requests::stop on all replicas.
@@ -305,7 +316,7 @@ class Replica {
     }
     std::vector<weightmesh_tensor> described(tensors.size());
     for (size_t i = 0; i < tensors.size(); ++i) {
-      described[i].name = tensors[i].name.c_str();
+      described[i].name = CText("a tensor's name", tensors[i].name);
       described[i].shape = tensors[i].shape.data();
       for (const int k : {0, 1}) described[i].reserved[k] = tensors[i].whole_shape[k];
       described[i].reserved[2] = tensors[i].is_table ? 1 : 0;
@@ -321,15 +332,28 @@ class Replica {
     throw error;
   }
 
+  static bool HasNul(const std::string& text) { return text.find('\0') != std::string::npos; }
+
+  // C would end the text at a NUL, so two different names could become one.
+  static const char* CText(const char* what, const std::string& text) {
+    if (!HasNul(text)) return text.c_str();
+    throw Error(WEIGHTMESH_INVALID, std::string(what) + " has a NUL character: remove it");
+  }
+
+  void SkipMetric(const std::string& reason) {
+    if (metric_warning_) return;
+    metric_warning_ = "a metric is skipped, because " + reason;
+  }
+
   static void Fill(const Options& options, weightmesh_options* raw) {
     if (!options.segment_bounds.empty() && options.segments != 0 &&
         options.segments != options.segment_bounds.size() - 1) {
       throw Error(WEIGHTMESH_INVALID,
                   "options.segments is not the number of segment_bounds less one: leave it 0");
     }
-    raw->socket_path = options.socket_path.c_str();
-    raw->run_id = options.run_id.c_str();
-    raw->replica_name = options.replica_name.c_str();
+    raw->socket_path = CText("options.socket_path", options.socket_path);
+    raw->run_id = CText("options.run_id", options.run_id);
+    raw->replica_name = CText("options.replica_name", options.replica_name);
     raw->seed = options.seed;
     raw->schedule = options.schedule;
     raw->mode = options.mode;
@@ -423,6 +447,7 @@ class Replica {
     result.segments = raw.segments;
     result.in_flight = raw.in_flight != 0;
     if (raw.warning != nullptr) result.warning = raw.warning;
+    if (result.warning.empty() && metric_warning_) result.warning.swap(*metric_warning_);
     result.published = raw.published != 0;
     for (size_t k = 0; k < result.pulls.size(); ++k) result.pulls[k] = raw.pulls[k];
     result.difference_squared = raw.difference_squared;
@@ -442,7 +467,8 @@ class Replica {
   bool drained_ = false;
   uint64_t first_round_ = 0;
   std::string blob_;
-  std::unique_ptr<Progress> progress_;  // its address must not change while the handle lives
+  std::optional<std::string> metric_warning_;  // empty once a round has returned it
+  std::unique_ptr<Progress> progress_;         // its address must not change while the handle lives
   void* stream_ = nullptr;
   std::vector<void*> data_;  // these two are reused by every call
   std::vector<double> decay_;

@@ -415,7 +415,8 @@ class Mesh:
 
     def report(self, name: str, value: float) -> None:
         """Shows a number, and its mean over the run, on the page, in the metrics and in `weightmesh status`.
-        In a group rank 0's counts. The name "loss" also serves as the argument of `step` does."""
+        In a group rank 0's counts. The name "loss" also serves as the argument of `step` does.
+        There may be 16 names of at most 63 bytes of printable UTF-8. Others are skipped with a warning."""
         self._training.report(name, value)
 
     def reported(self, name: str) -> float | None:

@@ -51,7 +51,7 @@ def make_options(given: dict, memory: int, waiting) -> _library.Options:
                 raise ValueError(f"{name} is {value!r}; it may be {' or '.join(_NUMBERS[name])}")
             value = _NUMBERS[name][value]
         elif name in _TEXTS:
-            value = str(value).encode()
+            value = _library.c_text(name, str(value))
         else:
             value = _check_number(name, value, _FIELDS[name])
         setattr(options, name, value)

@@ -8,6 +8,7 @@
 #include <utility>
 
 #include "client/src/base/caller_struct.h"
+#include "proto/printable_text.h"
 #include "proto/run_scalars.h"
 
 namespace weightmesh::client {
@@ -386,17 +387,16 @@ Status Attachment::FetchBlob(const void** blob, size_t* bytes) {
 }
 
 Status Attachment::Report(const char* name, double value) {
-  if (name == nullptr || *name == '\0') return Invalid("name is empty: name the scalar");
+  // The messages do not repeat the name, so that a caller can warn once for each of them.
+  if (name == nullptr || *name == '\0') return Invalid("the name is empty: name the metric");
   const size_t bytes = strnlen(name, control_page::kScalarNameBytesMax);
   if (bytes == control_page::kScalarNameBytesMax) {
-    return Invalid("the scalar's name is longer than " +
-                   std::to_string(control_page::kScalarNameBytesMax - 1) + " bytes: shorten it");
+    return Invalid("the name is longer than " +
+                   std::to_string(control_page::kScalarNameBytesMax - 1) +
+                   " bytes of UTF-8: shorten it");
   }
-  for (size_t i = 0; i < bytes; ++i) {
-    if (name[i] < 0x20 || name[i] > 0x7e) {
-      return Invalid("the scalar's name holds byte " + std::to_string(name[i] & 0xff) +
-                     " at index " + std::to_string(i) + ": use printable ASCII");
-    }
+  if (!utf8::IsPrintable(name)) {
+    return Invalid("the name has control or invisible characters, or is not UTF-8: rename it");
   }
   if (Status status = participation_.CheckAttached(); !status.ok()) return status;
   if (session_.page().scalar_count.load() == 0) scalar_names_.clear();  // a new session
@@ -404,7 +404,7 @@ Status Attachment::Report(const char* name, double value) {
   while (index < scalar_names_.size() && scalar_names_[index] != name) ++index;
   if (index == control_page::kScalarsMax) {
     return Invalid("a replica reports at most " + std::to_string(control_page::kScalarsMax) +
-                   " scalars, and this one is new: " + name);
+                   " metrics, and this one is new: report fewer");
   }
   control_page::ControlPage& page = session_.page();
   page.scalars[index].value_bits.store(std::bit_cast<uint64_t>(value), std::memory_order_relaxed);

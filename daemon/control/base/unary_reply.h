@@ -11,13 +11,19 @@
 
 #include "absl/status/status.h"
 #include "absl/status/statusor.h"
+#include "daemon/core/base/clean_text.h"
 #include "daemon/core/base/mutex.h"
 
 namespace weightmesh {
 
-// absl and gRPC use the same numbers for status codes.
+// gRPC sends a status message as metadata, of which a caller accepts 8 KiB. Above that the caller
+// sees only an error about metadata. A byte that is not ASCII takes three there.
+constexpr size_t kStatusMessageBytesMax = 2048;
+
+// Cuts a long message. absl and gRPC use the same numbers for status codes.
 inline grpc::Status ToGrpcStatus(const absl::Status& status) {
-  return grpc::Status(static_cast<grpc::StatusCode>(status.code()), std::string(status.message()));
+  return grpc::Status(static_cast<grpc::StatusCode>(status.code()),
+                      CleanText(status.message(), kStatusMessageBytesMax));
 }
 
 // The first of these ends the call, and later ones do nothing: Send, Fail, the caller's

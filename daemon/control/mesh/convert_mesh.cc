@@ -232,7 +232,8 @@ v1::EffectiveConfig ToProto(const ConfigReport& report) {
 }
 
 absl::Status UnknownRun(absl::string_view run_id, const std::vector<RunSnapshot>& known) {
-  std::string text = absl::StrCat("run \"", run_id, "\" is not known to this daemon; ");
+  std::string text = absl::StrCat("run \"", CleanText(run_id, kRunIdInSyncBytesMax),
+                                  "\" is not known to this daemon; ");
   if (known.empty()) {
     absl::StrAppend(&text, "it knows no run yet: no trainer has attached to it or to its peers");
     return absl::NotFoundError(text);

@@ -1,25 +1,12 @@
-// Finds printable characters in UTF-8, one at a time.
+// Replaces the characters that proto/printable_text.h does not allow.
 #include "daemon/core/base/clean_text.h"
 
-#include <cstdint>
+#include "proto/printable_text.h"
 
 namespace weightmesh {
 
 size_t PrintableCharacterBytes(absl::string_view text) {
-  const auto first = static_cast<uint8_t>(text[0]);
-  if (first < 0x80) return first < 0x20 || first == 0x7f ? 0 : 1;
-  const size_t bytes = first >= 0xf0 ? 4 : first >= 0xe0 ? 3 : 2;
-  if (first < 0xc2 || first > 0xf4 || text.size() < bytes) return 0;
-  uint32_t code = first & (0xff >> (bytes + 1));
-  for (size_t k = 1; k < bytes; ++k) {
-    const auto next = static_cast<uint8_t>(text[k]);
-    if ((next & 0xc0) != 0x80) return 0;
-    code = code << 6 | (next & 0x3f);
-  }
-  constexpr uint32_t kLeast[] = {0, 0, 0x80, 0x800, 0x10000};
-  const bool surrogate = code >= 0xd800 && code <= 0xdfff;
-  const bool control = code < 0xa0;  // C1
-  return code < kLeast[bytes] || code > 0x10ffff || surrogate || control ? 0 : bytes;
+  return utf8::PrintableBytes({text.data(), text.size()});
 }
 
 std::string CleanText(absl::string_view text, size_t bytes_max) {
@@ -41,13 +28,6 @@ std::string CleanText(absl::string_view text, size_t bytes_max) {
   return clean;
 }
 
-bool IsCleanText(absl::string_view text) {
-  while (!text.empty()) {
-    const size_t bytes = PrintableCharacterBytes(text);
-    if (bytes == 0) return false;
-    text.remove_prefix(bytes);
-  }
-  return true;
-}
+bool IsCleanText(absl::string_view text) { return utf8::IsPrintable({text.data(), text.size()}); }
 
 }  // namespace weightmesh

@@ -9,7 +9,7 @@
 namespace weightmesh {
 
 // Bytes of the printable UTF-8 character that `text` begins with; 0 if it begins with a control
-// character or is not UTF-8. REQUIRES: `text` is not empty.
+// character, which includes the invisible and bidirectional ones, or is not UTF-8.
 size_t PrintableCharacterBytes(absl::string_view text);
 
 // Returns `text` as UTF-8 without control characters; each wrong byte becomes '?'. A text longer

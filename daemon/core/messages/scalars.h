@@ -9,6 +9,7 @@
 
 #include "absl/strings/string_view.h"
 #include "proto/control_page.h"
+#include "proto/printable_text.h"
 
 namespace weightmesh {
 
@@ -27,11 +28,11 @@ struct RunScalar {
 
 // Appends a value to `scalars`, the list of one replica. The input is not trusted, so the value is
 // dropped if weightmesh_report could not have produced it: the list is full, or the name is empty,
-// too long, not printable ASCII or already in the list.
+// too long, not printable UTF-8 or already in the list.
 inline void AddScalar(absl::string_view name, double value, std::vector<ReportedScalar>* scalars) {
   if (scalars->size() >= control_page::kScalarsMax) return;
   if (name.empty() || name.size() >= control_page::kScalarNameBytesMax) return;
-  if (!std::all_of(name.begin(), name.end(), [](char c) { return c >= ' ' && c <= '~'; })) return;
+  if (!utf8::IsPrintable({name.data(), name.size()})) return;
   const auto has_name = [name](const ReportedScalar& known) { return known.name == name; };
   if (std::any_of(scalars->begin(), scalars->end(), has_name)) return;
   scalars->push_back({std::string(name), value});

@@ -339,9 +339,9 @@ void Trainers::Run(const FreeArena& action) {
 }
 
 void Trainers::OnTransfer(AttachId id, transfer::Request request) {
-  if (!IsCleanText(request.replica_name)) {
+  if (!IsCleanText(request.run_id) || !IsCleanText(request.replica_name)) {
     return Refuse(id, attach::ReplyCode::kInvalid,
-                  "replica_name has control characters, or is not UTF-8");
+                  "run_id or replica_name has control characters, or is not UTF-8");
   }
   const TransferWindows::Shape shape = windows_.ShapeOfTransfer();
   OpenWindow(id, shape, TransferRequested{id, std::move(request), shape.slots});

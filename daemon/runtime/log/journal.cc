@@ -2,12 +2,17 @@
 #include "daemon/runtime/log/journal.h"
 
 #include <algorithm>
+#include <cstring>
 #include <utility>
+
+#include "daemon/core/base/clean_text.h"
 
 namespace weightmesh {
 
 void Journal::Add(absl::Time at, bool warning, std::string text) {
-  if (text.size() > kTextBytesMax) text.resize(kTextBytesMax);
+  // The page shows the text as it is. The ellipsis of a text that is cut must fit the limit, too.
+  const bool fits = text.size() <= kTextBytesMax;
+  text = CleanText(text, fits ? kTextBytesMax : kTextBytesMax - std::strlen("…"));
   events_.push_back(MeshEvent{++last_sequence_, at, warning, std::move(text)});
   if (events_.size() > kEventsKept) events_.pop_front();
 }

@@ -23,6 +23,7 @@
 #include "daemon/core/base/clean_text.h"
 #include "daemon/runtime/log/log_file.h"
 #include "daemon/runtime/log/stderr_sink.h"
+#include "proto/printable_text.h"
 
 namespace weightmesh {
 namespace {
@@ -34,21 +35,20 @@ constexpr absl::string_view kReplacement = "\xEF\xBF\xBD";  // U+FFFD
 // Appends `text` as valid UTF-8 without control characters. `json`: escapes it for a JSON string.
 void AppendEscaped(absl::string_view text, bool json, std::string* line) {
   while (!text.empty()) {
-    const size_t bytes = PrintableCharacterBytes(text);
-    const auto first = static_cast<unsigned char>(text[0]);
-    if (bytes > 0) {
-      if (json && (first == '"' || first == '\\')) *line += '\\';
-      line->append(text.data(), bytes);
-    } else if (first == '\n') {
+    const utf8::Character first = utf8::FirstCharacter({text.data(), text.size()});
+    if (PrintableCharacterBytes(text) > 0) {
+      if (json && (first.code == '"' || first.code == '\\')) *line += '\\';
+      line->append(text.data(), first.bytes);
+    } else if (first.code == '\n') {
       *line += "\\n";
-    } else if (first == '\t') {
+    } else if (first.code == '\t') {
       *line += "\\t";
-    } else if (first < 0x80) {
-      absl::StrAppendFormat(line, "\\u%04x", first);
+    } else if (first.bytes > 0 && first.code <= 0xffff) {  // JSON's escape has four digits
+      absl::StrAppendFormat(line, "\\u%04x", first.code);
     } else {
       absl::StrAppend(line, kReplacement);
     }
-    text.remove_prefix(bytes == 0 ? 1 : bytes);
+    text.remove_prefix(first.bytes == 0 ? 1 : first.bytes);
   }
 }
 

@@ -244,8 +244,8 @@ TEST_F(AbiTest, ReportsReachTheControlPageUpToTheirLimit) {
   EXPECT_EQ(weightmesh_report(handle_, nullptr, 1), WEIGHTMESH_INVALID);
   EXPECT_EQ(weightmesh_report(handle_, "", 1), WEIGHTMESH_INVALID);
   EXPECT_EQ(weightmesh_report(handle_, "loss\n", 1), WEIGHTMESH_INVALID);
-  EXPECT_EQ(weightmesh_report(handle_, std::string(32, 'x').c_str(), 1), WEIGHTMESH_INVALID);
-  EXPECT_EQ(weightmesh_report(handle_, std::string(31, 'x').c_str(), 1), WEIGHTMESH_OK);
+  EXPECT_EQ(weightmesh_report(handle_, std::string(64, 'x').c_str(), 1), WEIGHTMESH_INVALID);
+  EXPECT_EQ(weightmesh_report(handle_, std::string(63, 'x').c_str(), 1), WEIGHTMESH_OK);
   for (uint32_t k = 2; k < control_page::kScalarsMax; ++k) {
     EXPECT_EQ(weightmesh_report(handle_, ("s" + std::to_string(k)).c_str(), k), WEIGHTMESH_OK);
   }
@@ -305,6 +305,33 @@ TEST_F(FaceTest, ATrainer) {
   moved.Leave();
   EXPECT_TRUE(moved.Exchange(tensors_).alone);
   EXPECT_TRUE(moved.alone());
+}
+
+TEST_F(FaceTest, ANameWithANulIsRefused) {
+  const std::string tail("\0b", 2);
+  for (std::string Options::*name :
+       {&Options::run_id, &Options::replica_name, &Options::socket_path}) {
+    Options options = face_;
+    options.*name += tail;
+    EXPECT_THROW(Replica(options, tensors_), Error);
+  }
+  tensors_[0].name += tail;
+  EXPECT_THROW(Replica(face_, tensors_), Error);
+}
+
+TEST_F(FaceTest, ABadMetricIsSkippedWithOneWarning) {
+  Replica replica(face_, tensors_);
+  const auto report_and_exchange = [&] {
+    replica.Report(std::string(64, 'x'), 1);
+    replica.Report(std::string("loss\0b", 6), 1);
+    replica.Report("a\u202eb", 1);
+    replica.Report("train/perplexité", 1);
+    return replica.Exchange(tensors_).warning;
+  };
+  EXPECT_NE(report_and_exchange().find("longer than 63 bytes"), std::string::npos);
+  EXPECT_EQ(report_and_exchange(), "");
+  EXPECT_EQ(daemon_.page().scalar_count.load(), 1u);
+  EXPECT_STREQ(daemon_.page().scalars[0].name, "train/perplexité");
 }
 
 TEST_F(FaceTest, BoundsCountTheirSegments) {

@@ -17,5 +17,21 @@ TEST(CleanText, KeepsTextAndMarksTheRest) {
   EXPECT_FALSE(IsCleanText("node\t0"));
 }
 
+TEST(CleanText, MarksInvisibleAndBidirectionalCharacters) {
+  for (const char* character : {"\u00ad", "\u061c", "\u200b", "\u200d", "\u200f", "\u2028",
+                                "\u202e", "\u2066", "\u3164", "\ufeff", "\U000e0041"}) {
+    const std::string middle = character;
+    EXPECT_FALSE(IsCleanText("a" + middle + "b"));
+    EXPECT_EQ(CleanText("a" + middle + "b", 100), "a" + std::string(middle.size(), '?') + "b");
+  }
+}
+
+TEST(CleanText, KeepsTheJoinersThatScriptsNeed) {
+  EXPECT_TRUE(IsCleanText("\u0645\u06cc\u200c\u0631\u0648\u062f"));     // Persian
+  EXPECT_TRUE(IsCleanText("\U0001f469\u200d\U0001f52c \u2764\ufe0f"));  // emoji
+  EXPECT_FALSE(IsCleanText("\u0645\u200c"));
+  EXPECT_FALSE(IsCleanText("\u0645\u200c\u200c\u0631"));
+}
+
 }  // namespace
 }  // namespace weightmesh

@@ -228,7 +228,7 @@ class Weights:
         """The array of weightmesh_tensor structs with which the replica enters its run."""
         described = (_library.Tensor * len(self.tensors))()
         for place, tensor in zip(described, self.tensors):
-            place.name = tensor.name.encode()
+            place.name = _library.c_text("a tensor's name", tensor.name)
             place.shape = (ctypes.c_uint64 * len(tensor.shape))(*tensor.shape)
             place.reserved[:2] = tensor.whole_shape
             place.rank = len(tensor.shape)

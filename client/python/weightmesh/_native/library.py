@@ -312,6 +312,13 @@ def message(handle: c_void_p | None) -> str:
     return library().weightmesh_message(handle).decode(errors="replace")
 
 
+def c_text(what: str, text: str) -> bytes:
+    """Encodes a name. Raises ValueError for a NUL, at which C would silently end the name."""
+    if "\0" in text:
+        raise ValueError(f"{what} is {text!r:.200}, which has a NUL character; remove it")
+    return text.encode()
+
+
 def _load(path: str) -> ctypes.CDLL:
     """Loads the library, and declares its functions. Raises ImportError if it is missing or old."""
     try:

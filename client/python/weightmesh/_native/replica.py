@@ -25,6 +25,7 @@ from typing import Any, Collection, NamedTuple, Sequence
 
 from . import library as _library
 from .library import library
+from .metrics import MetricReporter, encode_name
 from .retry import RetryReason, Tries
 
 _log = logging.getLogger("weightmesh")
@@ -129,6 +130,7 @@ class Replica:
         self._done = _library.Round()  # the library overwrites it in each call
         self._requests = _library.Requests()  # the same
         self._is_quantized = ctypes.c_int()
+        self._metrics = MetricReporter()
         self._in_lockstep = options.mode in (0, _library.LOCKSTEP)  # 0 is the default
         # weightmesh_exchange waits for its round, and weightmesh_step lets it overlap training.
         waits = self._in_lockstep and not options.fragments
@@ -359,9 +361,8 @@ class Replica:
 
     def report(self, name: str, value: float) -> None:
         """Publishes a named number, of which `reported` gives the run's mean."""
-        status = library().weightmesh_report(self._handle, name.encode(), value)
-        if status == _library.INVALID and self._holders.rank == 0:
-            raise ValueError(_library.message(self._handle))
+        if self._handle is not None:
+            self._metrics.report(self._handle, name, value)
 
     def tell(self, fact: int, value: float) -> None:
         """Passes a fact to the status display. `fact` is one of the library's TELL_ constants."""
@@ -372,7 +373,7 @@ class Replica:
         """The run's mean of a reported number, or None if no value is known."""
         mean, replicas = ctypes.c_double(), ctypes.c_uint32()
         if self._handle is not None:
-            library().weightmesh_reported(self._handle, name.encode(), mean, replicas)
+            library().weightmesh_reported(self._handle, encode_name(name), mean, replicas)
         return mean.value if replicas.value else None
 
     def poll_request(self) -> Request:
