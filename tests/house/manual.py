@@ -21,6 +21,7 @@ WARNINGS = "client/docs/warnings.md"
 SOURCES = (
     f"{PACKAGE}/**/*.py",
     "client/src/**/*.cc",
+    "client/include/**/*.hpp",
     "proto/shortfall.h",
     "daemon/**/local_member.cc",
     "daemon/**/straggler_detector.cc",

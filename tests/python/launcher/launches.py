@@ -90,7 +90,7 @@ class Launch:
 
     def join_options(self):
         """Returns --token-file and --join from that command, with their values."""
-        return self.line_for_others()[2:6]
+        return shlex.split(self.says(r"^    weightmesh \w+ (--token-file .*? --join \S+)")[1])
 
     def token(self):
         """Returns the token in the file that the printed command names."""
