@@ -42,7 +42,7 @@ class PortGuard {
         listen(listener.get(), 1) != 0) {
       return absl::OkStatus();  // likewise
     }
-    const absl::Status found = owners_.OfListener(OwnEndOf(listener.get())).status();
+    absl::Status found = owners_.OfListener(OwnEndOf(listener.get())).status();
     if (found.ok()) return found;
     return absl::FailedPreconditionError(absl::StrCat(
         "the daemon cannot tell the users of this machine apart (", found.message(),

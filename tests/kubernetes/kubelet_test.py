@@ -92,12 +92,12 @@ class KubeletTest(unittest.TestCase):
 
     def assert_only_port_forward_reads_the_page(self):
         def status(host):
-            request = f"exec 3<>/dev/tcp/{host}/7475; printf 'GET /api/runs HTTP/1.0\\r\\n\\r\\n' >&3"
-            return self.cluster.machine.run(f"{request}; head -n 1 <&3")
+            ask = f"exec 3<>/dev/tcp/{host}/7475; printf 'GET /api/runs HTTP/1.0\\r\\n\\r\\n' >&3"
+            return self.cluster.machine.run(f"{ask}; head -n 1 <&3")
 
         (pod,) = self.get("pods --selector app.kubernetes.io/name=weightmesh")["items"]
         self.assertIn("403", status(pod["status"]["podIP"]))
-        forward = self.cluster.start_kubectl("--namespace weightmesh port-forward ds/weightmesh 7475")
+        forward = self.cluster.start_kubectl("-n weightmesh port-forward ds/weightmesh 7475")
         self.addCleanup(forward.stop)
         forward.wait_for("Forwarding from")
         self.assertIn("200", status("127.0.0.1"))

@@ -49,7 +49,7 @@ def rank_environment(
         "WEIGHTMESH_REPLICA_PREFIX": f"{node.node_rank:0{digits}}-{agent.name}",
         FOLDER_VARIABLE: agent.folder,
     }
-    defaults = {"PYTHONUNBUFFERED": 1, "TORCHELASTIC_MAX_RESTARTS": 0}
+    defaults: dict[str, object] = {"PYTHONUNBUFFERED": 1, "TORCHELASTIC_MAX_RESTARTS": 0}
     if node.local_world_size > 1:
         # With that folder, a message that all local ranks would print appears only once.
         defaults.update({"OMP_NUM_THREADS": 1, _once.VARIABLE: agent.folder})
