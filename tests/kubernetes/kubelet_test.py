@@ -44,9 +44,9 @@ class KubeletTest(unittest.TestCase):
         return self.cluster.get(f"--namespace {self.namespace} {words}")
 
     def create_token(self):
-        """As the manual does."""
+        """As the manual does, but the virtual machine has no /dev/stdin."""
         self.kubectl("delete secret weightmesh-token --ignore-not-found")
-        source = '--from-file=token=/dev/stdin <<<"$(openssl rand -hex 32)"'
+        source = '--from-file=token=/proc/self/fd/0 <<<"$(openssl rand -hex 32)"'
         self.kubectl(f"create secret generic weightmesh-token {source}")
 
     def pods(self, phase):
