@@ -12,7 +12,10 @@
 // A machine may come late, or return after a failure. If the script's training loop lets it join,
 // it gets the *join info*, opaque bytes from the others' agents. If the loop is *restartable*
 // instead, it waits in kEnter, until the others close their connections and enter again, with new
-// ids and asking for their old ranks.
+// ids and asking for their old ranks. In an *elastic* job (--nnodes MIN:MAX) that new world has the
+// machines that are there.
+//
+// The loss of a machine ends the world with the answer kLost, unless the job *keeps going*.
 //
 // The name of a machine's replica begins with "RANK-NAME/". RANK has as many digits as the highest
 // node rank, and NAME is the value of kEnter. By that the daemon matches replicas with members.
@@ -71,8 +74,11 @@ struct MemberPosition {
   uint64_t world = 0;            // a hash of the run's name
   uint64_t id = 0;               // drawn by the agent; not 0
   uint64_t connections = 0;      // how often the agent has connected to its daemon
-  uint64_t machines = 0;         // --nnodes
-  uint64_t ranks = 0;            // --nproc-per-node; 0: as on the other machines
+  uint64_t machines = 0;         // in this world; machines_max while `generation` is 0
+  uint64_t machines_min = 0;     // the MIN of --nnodes; 0: as on the other machines
+  uint64_t machines_max = 0;     // its MAX
+  uint64_t machines_needed = 0;  // for the next world, if that is more than machines_min
+  uint64_t last_generation = 0;  // of the world that it has left for a restart; 0: none
   uint64_t node_rank = kNone;    // only a request while `generation` is 0
   uint64_t generation = 0;       // the id of the machine that started this world; 0: no rank yet
   uint64_t tenure = 0;           // if two machines have one node rank, the higher tenure keeps it
@@ -83,8 +89,10 @@ struct MemberPosition {
   uint64_t passed_barrier = 0;   // the last one that it was let through
 
   bool has_rank() const { return generation != 0; }
+  bool is_elastic() const { return machines_min != 0 && machines_min < machines_max; }
   bool IsValid() const {
-    return id != 0 && machines >= 1 && machines <= kMachinesMax &&
+    return id != 0 && machines >= 1 && machines <= machines_max && machines_max <= kMachinesMax &&
+           machines_min <= machines_max && machines_needed <= machines_max &&
            (node_rank < machines || (node_rank == kNone && !has_rank())) &&
            // The limit is a power of two, so the OR is below it exactly if all four are.
            (count | step | reached_barrier | passed_barrier) < kCountMax;
@@ -108,9 +116,19 @@ struct RequestOptions {
   uint64_t source = kNone;  // for a broadcast: the node rank whose value is required
   uint64_t step_us = 0;     // the usual time of a step, without waits
   uint64_t timeout_ms = 0;  // how long the others wait for this script; 0: forever
-  uint64_t restarts = 0;    // for kBegin without join info; if not 0, the loop is restartable
-  // The step of the script's last checkpoint, or 0. With kEnter: of the checkpoint on this machine.
-  uint64_t saved_step = 0;
+  uint64_t saved_step = 0;  // of the script's last checkpoint, wherever that is; 0: none
+  // For kBegin, each 0 or 1:
+  uint64_t restarts = 0;     // the loop is restartable, unless it has join info
+  uint64_t keeps_going = 0;  // it trains on without a lost machine
+  uint64_t needs_all = 0;    // it cannot resume with another world size
+  // What the agent knows of its machine:
+  uint64_t first_rank = 0;     // the global rank of its first process
+  uint64_t ranks = 0;          // --nproc-per-node; 0: not known yet
+  uint64_t stored_step = 0;    // of the newest checkpoint that it could supply; 0: none
+  uint64_t offered_step = 0;   // of the checkpoint that node rank 0 is ready to back up; 0: none
+  uint64_t was_signalled = 0;  // 1: the script has got a signal, so it may end early
+  // For kFinish. 1: all ranks have exited with 0. Before that, the exit code is still unknown.
+  uint64_t has_succeeded = 0;
 };
 
 struct Request {
@@ -126,6 +144,22 @@ enum class AnswerType : uint64_t {
   kNotice = 2,       // `text` is a message for the user, and the request stays open
   kRefused = 3,      // `text` says why the request has failed
   kExcluded = 4,     // likewise, and starting this machine again would not help
+  // The script must end, and `text` says why. The agent closes its connection when it has, because
+  // the next world waits for that.
+  kLost = 5,
+};
+
+// What follows the answer kLost.
+enum class Recovery : uint64_t {
+  kSaveAndFail = 0,
+  kSaveAndRestart = 1,  // the next world may never come, or has no checkpoint to resume from
+  kRestart = 2,
+};
+
+// Asks two agents to copy the checkpoint of `step` from node rank 0 to the node rank `keeper`.
+struct BackupOrder {
+  uint64_t step = 0;  // 0: there is nothing to copy
+  uint64_t keeper = 0;
 };
 
 struct Answer {
@@ -135,12 +169,14 @@ struct Answer {
   std::vector<uint32_t> present = {};  // the node ranks that train, or have finished this step
   std::string text = {};
   std::map<uint32_t, std::string> values = {};  // by node rank
-  // The loop is restartable, and a new world could begin if all present machines entered again.
+  // The loop is restartable, and a better world could begin if all present machines entered again.
   bool may_restart = false;
+  Recovery recovery = Recovery::kSaveAndFail;
+  BackupOrder backup = {};
 };
 
-// Each struct is sent as a byte string with its length, so that later releases can append fields.
-// Fields that the sender lacks keep their defaults. Returns false if the request is malformed.
+// Each struct is sent as a byte string with its length. Fields that the sender leaves off its end
+// keep their defaults. Returns false if the request is malformed.
 inline bool Decode(std::string_view payload, Request* request) {
   ByteReader reader(payload);
   reader.Text().copy(reinterpret_cast<char*>(&request->options), sizeof(RequestOptions));
@@ -171,6 +207,9 @@ inline std::string Encode(const Answer& answer) {
     writer.Text(value);
   }
   writer.U64(answer.may_restart ? 1 : 0);
+  writer.U64(static_cast<uint64_t>(answer.recovery));
+  writer.U64(answer.backup.step);
+  writer.U64(answer.backup.keeper);
   return writer.Take();
 }
 

@@ -12,6 +12,8 @@ add_library(weightmesh_core STATIC
   base/ids.cc
   base/rate_meter.cc
   collective/gather_rules.cc
+  collective/backup_rules.cc
+  collective/loss_rules.cc
   collective/rank_granter.cc
   collective/reliable_sender.cc
   collective/all_gathers.cc

@@ -15,6 +15,7 @@
 #include <algorithm>
 #include <utility>
 
+#include "absl/strings/match.h"
 #include "daemon/control/peer/convert_letter.h"
 #include "daemon/runtime/attach/blob_fetch.h"
 
@@ -145,8 +146,7 @@ void PeerCalls::Run(const Connect& action) {
          });
 }
 
-// Delivers a message of a collective between the machines of `weightmesh run --ddp`. A daemon with
-// older software lacks this method. That counts as delivered, because another try would not help.
+// Delivers a message of a collective between the machines of `weightmesh run --ddp`.
 void PeerCalls::Run(const SendMemberMessage& action) {
   options_.router->Call<v1::LetterReply>(
       {action.message->meant_for, action.address}, action.timeout,
@@ -156,10 +156,13 @@ void PeerCalls::Run(const SendMemberMessage& action) {
       },
       [this, attach = action.attach,
        call = action.call](const absl::StatusOr<v1::LetterReply>& reply) {
-        Feed(
-            MemberMessageEnded{.attach = attach,
-                               .call = call,
-                               .has_arrived = reply.ok() || absl::IsUnimplemented(reply.status())});
+        const bool is_port_closed =
+            absl::StrContains(reply.status().message(), "Connection refused");
+        Feed(MemberMessageEnded{
+            .attach = attach,
+            .call = call,
+            .has_arrived = reply.ok(),
+            .is_daemon_gone = is_port_closed || absl::IsNotFound(reply.status())});
       });
 }
 

@@ -39,7 +39,17 @@ v1::Letter SampleMessage(const char* more = "") {
                                has_finished: true
                                has_left: true
                                saved_step: 16
-                               volunteers: true
+                               machines_min: 2
+                               machines_max: 17
+                               machines_needed: 3
+                               last_generation: 18
+                               first_rank: 19
+                               stored_step: 20
+                               offered_step: 21
+                               was_signalled: true
+                               keeps_going: true
+                               has_succeeded: true
+                               lost_seat: 4
                                waits {
                                  key { count: 1 purpose: 2 step: 3 }
                                  passed_gate: 4

@@ -38,7 +38,7 @@ weightmesh_tests(sim
   LONG agreement contraction links lockstep shares standstill swim
   SOURCES world/launched_machines.cc trainers/streaming_trainer.cc LIBRARIES weightmesh_sim LABELS core OPTIMIZED)
 
-weightmesh_tests(sim_ddp CI collective stalls LIBRARIES weightmesh_sim LABELS core OPTIMIZED)
+weightmesh_tests(sim_ddp CI collective fleet stalls LIBRARIES weightmesh_sim LABELS core OPTIMIZED)
 
 # These also run the decisions of the client library.
 weightmesh_tests(sim_library CI calls global global_books global_join global_script SOURCES trainers/calling_trainer.cc

@@ -2,6 +2,8 @@
 // ranks, step barriers, all-gathers and restarts. Scripted agents stand in for the machines. Those
 // that survive lost messages and deaths must get identical results.
 //
+// These jobs keep going after a loss. fleet_test.cc has those that end or restart.
+//
 // An *agent* is the process that replaces torchrun on a machine. A *seat* is a node rank, and a
 // *world* is one start of the script on all machines. An agent's `results[{n}]` holds the values of
 // its nth gather (from 0), by node rank.
@@ -70,11 +72,11 @@ struct Job {
       }
     }
   }
-  // Expects that the machines which have finished got the same results.
+  // Expects that the machines which have taken all steps got the same results.
   void ExpectAgreement() const {
     std::map<Key, ScriptedAgent::Values> first;
     for (const ScriptedAgent& agent : agents) {
-      if (!agent.has_finished) continue;
+      if (agent.step < script.steps) continue;
       for (const auto& [key, values] : agent.results) {
         ASSERT_TRUE(first.emplace(key, values).first->second == values) << "count " << key.count;
       }
@@ -96,7 +98,8 @@ struct Job {
     for (const uint32_t k : holders) {
       agents[k].Kill();
       sim.RunFor(absl::Milliseconds(random.Below(2) * random.Below(3000)));
-      Add(k, agents[k].position.node_rank);
+      agents.emplace_back(&sim, k, Mix64(agents.size() + 1), agents[k].position.node_rank, script,
+                          agents[k].position);
       sim.RunFor(absl::Milliseconds(random.Below(2) * random.Below(3000)));
     }
   }
@@ -106,15 +109,13 @@ struct Job {
     for (ScriptedAgent& agent : agents) {
       if (agent.is_over) continue;
       EXPECT_NE(agent.position.generation, agents[0].position.generation);
-      EXPECT_EQ(agent.position.ranks, script.ranks);
       EXPECT_EQ(agent.results[{1}].size(), script.machines);
     }
   }
-  // Adds a returning machine whose command has no --nproc-per-node.
-  ScriptedAgent& Return(uint32_t node, uint64_t saved_step, uint64_t requested_rank = kNone) {
+  // Adds a returning machine that has the checkpoint of `stored_step`.
+  ScriptedAgent& Return(uint32_t node, uint64_t stored_step, uint64_t requested_rank = kNone) {
     Script own = script;
-    own.ranks = 0;
-    own.saved_step = saved_step;
+    own.stored_step = stored_step;
     return agents.emplace_back(&sim, node, Mix64(agents.size() + 1), requested_rank, own);
   }
   bool MayRestartSoon(size_t k) {
@@ -181,11 +182,11 @@ TEST(SimCollective, SurvivorsAgreeOnWhoWasAbsent) {
     job.Finish();
     job.ExpectAgreement();
     for (const ScriptedAgent& agent : job.agents) {
-      if (!agent.has_finished) continue;
+      if (agent.step < 30) continue;
       for (const auto& [key, values] : agent.results)
         ASSERT_TRUE(values.contains(agent.position.node_rank));
     }
-    EXPECT_GE(std::ranges::count_if(job.agents, &ScriptedAgent::has_finished), 3);
+    EXPECT_GE(std::ranges::count(job.agents, 30, &ScriptedAgent::step), 3);
   }
 }
 
@@ -338,12 +339,12 @@ TEST(SimCollective, ALateMachineIsRefusedWithTheCauseAndDisturbsNobody) {
     Job job({.steps = 400, .is_joinable = is_joinable});
     job.RunTo(5);
     const ScriptedAgent& spare = job.Add(/*node=*/4);
-    job.script.ranks = 2;
+    job.script.machines = 5;
     const ScriptedAgent& unfit = job.Add(/*node=*/4);
     job.Finish();
     EXPECT_EQ(spare.last.type, AnswerType::kExcluded);
     EXPECT_THAT(spare.last.text, HasSubstr(is_joinable ? "no rank is free" : "cannot be moved"));
-    EXPECT_THAT(unfit.last.text, HasSubstr("--nproc-per-node 1: give all machines the same"));
+    EXPECT_THAT(unfit.last.text, HasSubstr("--nnodes 4: give all machines the same"));
     EXPECT_LE(std::ranges::max(std::span(job.agents[0].waits).subspan(5)), absl::Milliseconds(100));
   }
 }
@@ -376,8 +377,12 @@ TEST(SimCollective, MachinesThatFailTogetherBeginAnew) {
 
 // A *restartable* loop cannot be joined, but all machines can resume it from a checkpoint. An
 // answer's `may_restart` says that enough machines are present for a new world.
-constexpr Script kRestartable = {
-    .ranks = 2, .steps = 10'000, .step_time = absl::Seconds(2), .restarts = true, .saved_step = 2};
+constexpr Script kRestartable = {.ranks = 2,
+                                 .steps = 10'000,
+                                 .step_time = absl::Seconds(2),
+                                 .restarts = true,
+                                 .saved_step = 2,
+                                 .stored_step = 2};
 
 TEST(SimCollective, MachinesThatReturnWaitWithoutALimitUntilAllRestart) {
   for (const uint64_t seed : Seeds(12)) {
@@ -387,16 +392,17 @@ TEST(SimCollective, MachinesThatReturnWaitWithoutALimitUntilAllRestart) {
     job.RunTo(3);
     job.KillMachine(2);
     job.agents[3].Kill();
-    const ScriptedAgent& first = job.Return(/*node=*/4, /*saved_step=*/0);
+    const ScriptedAgent& first = job.Return(/*node=*/4, /*stored_step=*/0);
     EXPECT_FALSE(job.MayRestartSoon(0));
     const ScriptedAgent& second =
-        job.Return(/*node=*/3, /*saved_step=*/0, seed % 2 == 0 ? 3 : kNone);
+        job.Return(/*node=*/3, /*stored_step=*/0, seed % 2 == 0 ? 3 : kNone);
     job.sim.RunFor(absl::Minutes(seed % 4 == 0 ? 11 : 1));
     EXPECT_TRUE(job.agents[0].last.may_restart && job.agents[1].last.may_restart);
     EXPECT_FALSE(first.position.has_rank() || second.position.has_rank());
     job.Restart({0, 1}, seed);
     job.ExpectNewWorld();
-    EXPECT_THAT(first.notices, ElementsAre(HasSubstr("1 more of the job's 4 machines")));
+    EXPECT_THAT(first.notices,
+                ElementsAre(HasSubstr("1 more, because a restart needs 4 machines")));
     EXPECT_THAT(second.notices, ElementsAre(HasSubstr("the script's next checkpoint")));
   }
 }
@@ -409,8 +415,8 @@ TEST(SimCollective, TheCandidateWithTheNewestCheckpointTakesSeat0UnlessAnotherAs
     job.RunTo(3);
     for (const size_t k : {0, 3}) job.agents[k].Kill();
     const bool asks = seed % 2 == 0;
-    const ScriptedAgent& older = job.Return(/*node=*/0, /*saved_step=*/1, asks ? 0 : kNone);
-    const ScriptedAgent& newer = job.Return(/*node=*/3, /*saved_step=*/2);
+    const ScriptedAgent& older = job.Return(/*node=*/0, /*stored_step=*/1, asks ? 0 : kNone);
+    const ScriptedAgent& newer = job.Return(/*node=*/3, /*stored_step=*/2);
     EXPECT_TRUE(job.MayRestartSoon(1));
     job.Restart({1, 2}, seed);
     job.ExpectNewWorld();
@@ -418,28 +424,29 @@ TEST(SimCollective, TheCandidateWithTheNewestCheckpointTakesSeat0UnlessAnotherAs
   }
 }
 
-TEST(SimCollective, NobodyRestartsWithANodeRank0ThatLacksTheCheckpoint) {
+TEST(SimCollective, NobodyRestartsWhileNoMachineHasTheCheckpoint) {
   for (const uint64_t requested_rank : {uint64_t{0}, kNone}) {
     Job job(kRestartable);
+    for (const size_t k : {1, 2, 3}) job.agents[k].script.stored_step = 0;
     job.RunTo(3);
     job.agents[0].Kill();
-    job.agents[2].script.saved_step = 0;
-    ScriptedAgent& empty = job.Return(/*node=*/4, /*saved_step=*/0, requested_rank);
+    ScriptedAgent& empty = job.Return(/*node=*/4, /*stored_step=*/0, requested_rank);
     EXPECT_FALSE(job.MayRestartSoon(1));
-    EXPECT_TRUE(job.agents[2].last.may_restart) << "it knows of no checkpoint";
-    EXPECT_THAT(empty.notices, ElementsAre(HasSubstr("lacks the script's checkpoint of step 2")));
-    if (requested_rank == 0) empty.Kill();
-    const ScriptedAgent& cured = job.Return(/*node=*/0, /*saved_step=*/2, requested_rank);
+    EXPECT_THAT(empty.notices, ElementsAre(HasSubstr("has the script's checkpoint of step 2")));
+    job.agents[2].script.stored_step = 2;  // any machine can supply it
     EXPECT_TRUE(job.MayRestartSoon(1));
-    if (requested_rank != 0) empty.Kill();
     job.Restart({1, 2, 3}, 1);
     job.ExpectNewWorld();
-    EXPECT_EQ(cured.position.node_rank, 0);
+    EXPECT_EQ(empty.position.node_rank, 0);
   }
 }
 
 TEST(SimCollective, AMachineThatHangsPreventsARestart) {
   Job job({.steps = 10'000, .timeout_ms = 5000, .restarts = true});
+  job.RunTo(3);
+  job.agents[3].Kill();
+  job.Return(/*node=*/3, /*stored_step=*/0);
+  job.Return(/*node=*/4, /*stored_step=*/0);
   EXPECT_TRUE(job.MayRestartSoon(0));
   job.agents[1].script.step_time = absl::Hours(1);
   EXPECT_FALSE(job.MayRestartSoon(0));
@@ -451,7 +458,7 @@ TEST(SimCollective, ARestartableLoopRefusesOnlyMachinesThatDoNotFit) {
   const ScriptedAgent& spare = job.Add(/*node=*/4);
   job.sim.RunFor(absl::Minutes(1));
   EXPECT_THAT(spare.last.text, HasSubstr("no rank is free"));
-  EXPECT_THAT(spare.notices, IsEmpty());
+  EXPECT_THAT(spare.notices, ElementsAre(HasSubstr("this machine cannot train")));
   job.agents[3].Kill();
   const ScriptedAgent& rival = job.Add(/*node=*/4, /*requested_rank=*/1);
   EXPECT_FALSE(job.MayRestartSoon(0));
@@ -475,7 +482,7 @@ TEST(SimCollective, AMachineThatFailsBeforeTheFirstStepWaitsForTheNextWorld) {
     job.sim.RunFor(absl::Seconds(5));
     job.agents[k].Kill();
     job.script.setup_time = {};
-    const ScriptedAgent& fixed = job.Return(k, /*saved_step=*/0);
+    const ScriptedAgent& fixed = job.Return(k, /*stored_step=*/0);
     job.sim.RunFor(absl::Minutes(11));
     job.Restart({1, 2 - k, 3}, k);
     job.ExpectNewWorld();

@@ -38,6 +38,7 @@ KEPT = "kept"  # where the old checkpoint is, after the job has started over
 SAVE = "save"  # [path, step] of the last checkpoint
 PREEMPTED = "preempted"  # exists if one machine's signal has ended a --ddp script on all
 EVICTED = "evicted"  # the launcher creates it before it sends SIGTERM for an eviction
+NO_REPLACEMENT = "no-replacement"  # it creates this when a failed trainer can never return
 # [step, total or 0, replicas, time.monotonic()]. The launcher creates it if it wants progress.
 PROGRESS = "progress"
 
@@ -67,9 +68,9 @@ def publish_preemption() -> None:
     _publish(PREEMPTED, True)
 
 
-def is_evicted() -> bool:
-    """Whether the launcher has said that an operator has evicted this machine."""
-    return os.path.exists(_path(EVICTED) or "")
+def has_happened(event: str) -> bool:
+    """Whether that event's file exists, such as EVICTED. Always false without a launcher."""
+    return os.path.exists(_path(event) or "")
 
 
 def publish_moved_checkpoint(path: str) -> None:

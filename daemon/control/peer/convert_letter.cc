@@ -35,7 +35,10 @@ void Write(const MemberStatus& status, v1::SeatStatus* proto) {
   proto->set_id(position.id);
   proto->set_connections(position.connections);  // how often the agent has connected
   proto->set_machines(position.machines);
-  proto->set_ranks(position.ranks);  // --nproc-per-node
+  proto->set_machines_min(position.machines_min);
+  proto->set_machines_max(position.machines_max);
+  proto->set_machines_needed(position.machines_needed);
+  proto->set_last_generation(position.last_generation);
   proto->set_seat(position.node_rank + 1);
   proto->set_generation(position.generation);  // changes when all machines restart
   proto->set_tenure(position.tenure);  // of two machines with one node rank, the higher keeps it
@@ -51,8 +54,15 @@ void Write(const MemberStatus& status, v1::SeatStatus* proto) {
   proto->set_hangs(status.hangs);
   proto->set_has_finished(status.has_finished);
   proto->set_has_left(status.has_left);
+  proto->set_first_rank(status.first_rank);
+  proto->set_ranks(status.ranks);  // --nproc-per-node
   proto->set_saved_step(status.saved_step);
-  proto->set_volunteers(status.volunteers);  // it offers to take node rank 0
+  proto->set_stored_step(status.stored_step);
+  proto->set_offered_step(status.offered_step);
+  proto->set_was_signalled(status.was_signalled);
+  proto->set_has_succeeded(status.has_succeeded);
+  proto->set_keeps_going(status.keeps_going);
+  proto->set_lost_seat(status.lost_rank + 1);
   // A Wait is an all-gather whose result the member lacks. If a value will not come, the member
   // accepts only the result of the node rank `arbiter`, and `lacks` lists the missing values.
   for (const Wait& wait : status.waits) {
@@ -113,7 +123,10 @@ bool Read(const v1::SeatStatus& proto, MemberStatus* status) {
                           .id = proto.id(),
                           .connections = proto.connections(),
                           .machines = proto.machines(),
-                          .ranks = proto.ranks(),
+                          .machines_min = proto.machines_min(),
+                          .machines_max = proto.machines_max(),
+                          .machines_needed = proto.machines_needed(),
+                          .last_generation = proto.last_generation(),
                           .node_rank = proto.seat() - 1,
                           .generation = proto.generation(),
                           .tenure = proto.tenure(),
@@ -129,8 +142,15 @@ bool Read(const v1::SeatStatus& proto, MemberStatus* status) {
              .hangs = proto.hangs(),
              .has_finished = proto.has_finished(),
              .has_left = proto.has_left(),
+             .first_rank = proto.first_rank(),
+             .ranks = proto.ranks(),
              .saved_step = proto.saved_step(),
-             .volunteers = proto.volunteers()};
+             .stored_step = proto.stored_step(),
+             .offered_step = proto.offered_step(),
+             .was_signalled = proto.was_signalled(),
+             .has_succeeded = proto.has_succeeded(),
+             .keeps_going = proto.keeps_going(),
+             .lost_rank = proto.lost_seat() - 1};
   for (const v1::SeatStatus::Wait& row : proto.waits()) {
     if (status->waits.size() == kWaitsMax) return false;
     Wait& wait = status->waits.emplace_back(

@@ -41,6 +41,7 @@ v1::Pace ToProto(const Pace& pace) {
     ranks.set_count(pace.ranks.count);
     ranks.set_step_seconds(pace.ranks.step_seconds);
     ranks.set_have_timed_out(pace.ranks.have_timed_out);
+    ranks.set_stored_step(pace.ranks.stored_step);
   }
   if (pace.link_load.has_value()) {
     v1::Pace::LinkLoad& load = *proto.mutable_link_load();
@@ -87,7 +88,8 @@ Pace FromProto(const v1::Pace& proto) {
           .ranks = {.first = proto.ranks().first(),
                     .count = proto.ranks().count(),
                     .step_seconds = number(proto.ranks().step_seconds()),
-                    .have_timed_out = proto.ranks().have_timed_out()},
+                    .have_timed_out = proto.ranks().have_timed_out(),
+                    .stored_step = proto.ranks().stored_step()},
           .link_load = proto.has_link_load() ? std::optional(load) : std::nullopt};
 }
 

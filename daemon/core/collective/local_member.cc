@@ -11,6 +11,7 @@
 // - kFinish waits for the machines that end at the same step.
 //
 // The answer kGatherFirst tells the agent to join another machine's gather, and then to ask again.
+// After the loss of a machine, a barrier, an incomplete gather or kFinish gets the answer kLost.
 //
 // In a position, `count` counts the script's collectives, and barrier n + 1 follows n steps.
 // `first_barrier` is where a machine begins: 0, or for a late one kNone until it is ready to train.
@@ -21,12 +22,15 @@
 #include "daemon/core/collective/local_member.h"
 
 #include <algorithm>
+#include <tuple>
 #include <utility>
 
 #include "absl/strings/str_cat.h"
 #include "absl/strings/str_format.h"
 #include "daemon/core/base/clean_text.h"
+#include "daemon/core/collective/backup_rules.h"
 #include "daemon/core/collective/gather_rules.h"
+#include "daemon/core/collective/loss_rules.h"
 #include "daemon/core/collective/member_queries.h"
 #include "daemon/core/collective/restart_plan.h"
 #include "proto/invariant.h"
@@ -37,6 +41,8 @@ namespace {
 // How long machines wait for each other in the first gather, that of init_process_group. That
 // leaves the user time to fix and restart a machine that has failed.
 constexpr absl::Duration kStartTimeout = absl::Minutes(10);
+// An elastic job waits only this long there, and then starts without the missing machine.
+constexpr absl::Duration kElasticStartTimeout = absl::Seconds(30);
 constexpr absl::Duration kExitBarrierMax = absl::Minutes(5);  // as long as torchrun's exit barrier
 // After this time the user is told what a request waits for. Sooner, ordinary loading would cause
 // notices.
@@ -50,12 +56,26 @@ LocalMember::LocalMember(AttachId attach, const Request& entry, NodeContext* con
                          std::deque<SendMemberMessage>* local)
     : attach_(attach),
       context_(context),
-      status_{.position = entry.position,
-              .name = CleanText(entry.value, kNameBytesMax),
-              .saved_step = entry.options.saved_step},
+      status_{.position = entry.position, .name = CleanText(entry.value, kNameBytesMax)},
       sender_(attach, context, local),
       request_(entry.options) {
+  NoteReport(entry.options);
   if (position().has_rank()) membership_.Expect(entry.present);  // it has reconnected
+}
+
+bool LocalMember::NoteReport(const RequestOptions& options) {
+  const auto steps = [this] {
+    return std::tuple(status_.saved_step, status_.stored_step, status_.offered_step);
+  };
+  const auto before = steps();
+  status_.first_rank = options.first_rank;
+  status_.ranks = options.ranks;
+  status_.saved_step = options.saved_step;
+  status_.stored_step = options.stored_step;
+  status_.offered_step = options.offered_step;
+  status_.was_signalled = options.was_signalled != 0;
+  status_.has_succeeded = options.has_succeeded != 0;
+  return steps() != before;
 }
 
 // Returns why the request is refused, or an empty string. An agent makes one request at a time, and
@@ -88,16 +108,16 @@ void LocalMember::Take(const Request& request) {
   status_.position.step = request_.step;
   status_.step_us = request_.step_us;
   barrier_.set_step_us(request_.step_us);
-  // The others must hear at once of a new checkpoint, and that the script no longer hangs.
-  bool has_news = status_.hangs || status_.saved_step != request_.saved_step;
-  status_.hangs = false;
-  status_.saved_step = request_.saved_step;
+  bool has_news = NoteReport(request_);
+  has_news |= std::exchange(status_.hangs, false);
   if (request_.type == RequestType::kBegin) {
     // A late machine can join the loop if the script has left it the information for that.
     // Otherwise it makes all machines restart, if the job allows restarts, or is refused.
     assignment_.join_info = request.value;
     const Loop unjoinable = request_.restarts != 0 ? Loop::kRestartable : Loop::kPlain;
     status_.loop = request.value.empty() ? unjoinable : Loop::kJoinable;
+    status_.keeps_going = request_.keeps_going != 0;
+    if (request_.needs_all != 0) status_.position.machines_needed = position().machines_max;
     has_news = true;
   } else if (request_.type == RequestType::kBarrier) {
     status_.position.count = request_.key.count;
@@ -111,6 +131,7 @@ void LocalMember::Take(const Request& request) {
   } else if (request_.type == RequestType::kJoin) {
     RequestJoinState();
   } else if (request_.type == RequestType::kFinish) {
+    status_.position.count = std::max(position().count, request_.key.count);
     status_.has_finished = true;
     has_news = true;
   }
@@ -134,8 +155,9 @@ void LocalMember::Take(const MemberMessage& message) {
   Advance();
 }
 
-void LocalMember::Ended(uint64_t call, bool has_arrived) {
-  sender_.Ended(call, has_arrived);
+void LocalMember::Ended(const MemberMessageEnded& outcome) {
+  sender_.Ended(outcome);
+  if (has_open_request_ && status_.has_finished) return Advance();  // kFinish waits for this
   sender_.Flush(status_);
 }
 
@@ -169,12 +191,18 @@ void LocalMember::Leave() {
 void LocalMember::Advance() {
   if (!status_.has_left) {
     assignment_.Advance(context_->now());
+    const bool may_shrink =
+        position().is_elastic() && context_->now() > requested_at_ + kElasticStartTimeout;
     gathers_.Advance([this](const Wait& wait) { return SkipsGather(status_, wait); },
-                     [this](const Key& key) { return MustWaitForAll(key, request_, membership_); });
+                     [&](const Key& key) {
+                       return !(may_shrink && key == kFirstKey) &&
+                              MustWaitForAll(key, request_, membership_);
+                     });
     barrier_.AnnounceProgress();
   }
   if (std::optional<Answer> answer = has_open_request_ ? TryAnswer() : std::nullopt) {
-    const bool is_refused = answer->type >= AnswerType::kRefused;  // or kExcluded
+    const bool is_refused =
+        answer->type == AnswerType::kRefused || answer->type == AnswerType::kExcluded;
     has_open_request_ = false;
     status_.awaited_barrier = 0;  // it no longer waits for the others to reach a barrier
     answered_at_ = context_->now();
@@ -193,10 +221,8 @@ void LocalMember::Advance() {
 // Completes the answer with this member's position and the node ranks that train, and emits it.
 void LocalMember::SendAnswer(Answer answer) {
   answer.position = position();
-  // A machine *volunteers* for rank 0 if no other one asks for it. The agent sends this position
-  // back after a reconnection, where that rank would count as the user's request.
-  if (status_.volunteers) answer.position.node_rank = kNone;
   answer.may_restart = MayRestart(status_, membership_);
+  answer.backup = OrderBackup(status_, membership_);
   answer.present = TrainingRanks(position(), membership_);
   context_->Emit(AnswerAgent{attach_, std::make_shared<const Answer>(std::move(answer))});
 }
@@ -210,10 +236,11 @@ bool LocalMember::HasReplica(const std::string& name) const {
 
 ScriptState LocalMember::DescribeScript() const {
   const bool is_waiting = has_open_request_ || IsPeeking();
-  return {.ranks = {.first = static_cast<uint32_t>(position().node_rank * position().ranks),
-                    .count = static_cast<uint32_t>(position().ranks),
+  return {.ranks = {.first = static_cast<uint32_t>(status_.first_rank),
+                    .count = static_cast<uint32_t>(status_.ranks),
                     .step_seconds = 1e-6F * static_cast<float>(status_.step_us),
-                    .have_timed_out = status_.hangs},
+                    .have_timed_out = status_.hangs,
+                    .stored_step = status_.stored_step},
           .is_waiting = is_waiting,
           .since = is_waiting ? waits_since_ : answered_at_,
           .waited = waited_until_barrier_,
@@ -226,8 +253,9 @@ bool LocalMember::IsPeeking() const {
   return request_.type == RequestType::kPeek && context_->now() < requested_at_ + kPeekPauseMax;
 }
 
-// Whether another machine waits for this one, at a barrier or in a gather.
+// Whether another machine waits for this one: at a barrier, in a gather, or for a restart.
 bool LocalMember::IsAwaited() const {
+  if (FindLoss(status_, membership_).has_value()) return true;
   return std::ranges::any_of(membership_.ranked(), [this](const auto& each) {
     const MemberStatus& theirs = each.second->status;
     const auto is_owed = [this](const Wait& wait) { return gathers_.Owes(wait.key); };
@@ -247,7 +275,11 @@ std::vector<const RemoteMember*> LocalMember::Awaited() const {
     if (request_.type == RequestType::kBarrier) {
       is_awaited = trains && barrier_.MustWaitFor(*other);
     } else if (request_.type == RequestType::kFinish) {
-      is_awaited = trains && other->position().step <= position().step;
+      const bool may_fail =
+          status_.has_succeeded && NeedsAllMachines(status_) && IsExiting(other->status);
+      const bool has_gone_on = other->position().step > position().step ||
+                               (trains && other->position().count > position().count);
+      is_awaited = (trains || may_fail) && !has_gone_on;
     } else {
       is_awaited = gathers_.Lacks(request_.key, *other);
     }
@@ -265,12 +297,9 @@ std::optional<Answer> LocalMember::TryAnswer() {
                   .text = "another machine has taken this one's ranks while it was cut off"};
   }
   if (request_.type == RequestType::kEnter) return TryAnswerEnter();
-  if (request_.type == RequestType::kBegin) return Answer{};
+  if (request_.type == RequestType::kBegin) return AnswerBegin();
   if (request_.type == RequestType::kGather) {
-    if (auto values = gathers_.Result(request_.key)) {
-      if (request_.key.purpose == Purpose::kScript) status_.position.count = request_.key.count + 1;
-      return Answer{.key = request_.key, .values = *std::move(values)};
-    }
+    if (auto values = gathers_.Result(request_.key)) return TryAnswerGather(*std::move(values));
     // The gather of init_process_group belongs to the job's start, and has its timeout.
     if (request_.key == kFirstKey) return TryAnswerEnter();
   }
@@ -284,7 +313,49 @@ std::optional<Answer> LocalMember::TryAnswer() {
   return request_.type == RequestType::kFinish ? TryAnswerFinish() : TryAnswerBarrier();
 }
 
+// A complete result is right whatever has happened since, such as an operator's stop. If a machine
+// has skipped the script's collective at its exit, its exit code tells whether it is lost.
+std::optional<Answer> LocalMember::TryAnswerGather(std::map<uint32_t, std::string> values) {
+  const bool is_of_script = request_.key.purpose == Purpose::kScript;
+  const bool has_news = is_of_script && position().count <= request_.key.count;
+  if (is_of_script) status_.position.count = request_.key.count + 1;
+  if (values.size() < position().machines) {
+    if (std::optional<Answer> end = EndForLoss()) return end;
+    const auto is_exiting = [](const auto& each) { return IsExiting(each.second->status); };
+    if (is_of_script && NeedsAllMachines(status_) &&
+        std::ranges::any_of(membership_.ranked(), is_exiting)) {
+      if (has_news) sender_.Announce(/*is_urgent=*/true);  // so that it stops waiting for this one
+      return std::nullopt;
+    }
+  }
+  return Answer{.key = request_.key, .values = std::move(values)};
+}
+
+// A framework that resumed with another world size would repeat or skip data in silence. Its
+// machine learns only here that the script has one, so a small world has to start again.
+Answer LocalMember::AnswerBegin() {
+  if (position().machines >= position().machines_needed) return {};
+  return {.type = AnswerType::kLost,
+          .text = absl::StrCat(
+              "the script's Trainer cannot change its world size later, so it needs all ",
+              position().machines_needed, " machines"),
+          .recovery = Recovery::kRestart};
+}
+
+std::optional<Answer> LocalMember::EndForLoss() {
+  std::optional<Loss> loss = FindLoss(status_, membership_);
+  if (!loss.has_value()) return std::nullopt;
+  if (!HasQuorum(status_, membership_))
+    status_.position.machines_needed = std::max(position().machines_needed, position().machines);
+  status_.lost_rank = loss->node_rank;
+  sender_.Announce(/*is_urgent=*/true);
+  return Answer{.type = AnswerType::kLost,
+                .text = std::move(loss->text),
+                .recovery = ChooseRecovery(status_, membership_)};
+}
+
 std::optional<Answer> LocalMember::TryAnswerBarrier() {
+  if (std::optional<Answer> end = EndForLoss()) return end;
   if (!Awaited().empty()) {
     barrier_.AnnounceWait();
     return std::nullopt;
@@ -297,8 +368,11 @@ std::optional<Answer> LocalMember::TryAnswerBarrier() {
 
 // kFinish waits for the machines that still train and have not passed this one's last step. It also
 // waits for the `expected` ranks, which are taken by machines that have not been heard from yet.
-std::optional<Answer> LocalMember::TryAnswerFinish() const {
-  const bool have_all_finished = Awaited().empty() && membership_.expected().empty();
+// And the others must have heard that this one has finished, or they would take it for lost.
+std::optional<Answer> LocalMember::TryAnswerFinish() {
+  if (std::optional<Answer> end = EndForLoss()) return end;
+  const bool have_all_finished =
+      Awaited().empty() && membership_.expected().empty() && sender_.IsDone();
   if (have_all_finished || context_->now() >= requested_at_ + kExitBarrierMax) return Answer{};
   return std::nullopt;
 }
@@ -323,7 +397,7 @@ std::optional<Answer> LocalMember::TryAnswerEnter() {
   return Answer{
       .type = AnswerType::kRefused,
       .text = absl::StrCat("the job has not started within 10 minutes, with ", assignment_.Count(),
-                           " of ", position().machines,
+                           " of ", PlanNextWorld(status_, membership_).needed,
                            " machines: start all of them with --ddp, and one as node rank 0")};
 }
 
@@ -366,10 +440,10 @@ void LocalMember::ReportAwaited() {
                 .text = absl::StrCat("this machine waits for the script of ",
                                      NameOf(awaited[0]->status))});
   } else if (position().count == 0) {
-    SendAnswer(
-        {.type = AnswerType::kNotice,
-         .text = absl::StrCat("this machine waits for the job's start: ", assignment_.Count(),
-                              " of ", position().machines, " machines are there")});
+    SendAnswer({.type = AnswerType::kNotice,
+                .text = absl::StrCat(
+                    "this machine waits for the job's start: ", assignment_.Count(), " of ",
+                    PlanNextWorld(status_, membership_).needed, " machines are there")});
   }
 }
 

@@ -26,6 +26,7 @@
 
 #include <cstdint>
 #include <deque>
+#include <map>
 #include <optional>
 #include <string>
 #include <vector>
@@ -52,7 +53,7 @@ class LocalMember {
   void Take(const MemberMessage& message);
   // Reports whether the remote call that carried one of this member's messages has succeeded. A
   // lost message is sent again.
-  void Ended(uint64_t call, bool has_arrived);
+  void Ended(const MemberMessageEnded& outcome);
   // Call it several times a second, for the timeouts.
   void Tick();
   // The agent is gone. From now on the member only tells the others so.
@@ -71,6 +72,8 @@ class LocalMember {
   const MemberPosition& position() const { return status_.position; }
   // Returns why the request is refused, or an empty string.
   std::string ValidateRequest(const Request& request) const;
+  // Copies what the agent reports into the status. Returns whether the others must hear it at once.
+  bool NoteReport(const RequestOptions& options);
   // Makes all progress that is possible now. Every event ends with it.
   void Advance();
   void SendAnswer(Answer answer);
@@ -86,8 +89,12 @@ class LocalMember {
   std::optional<Answer> TryAnswer();
   std::optional<Answer> TryAnswerEnter();
   std::optional<Answer> TryAnswerJoin();
+  std::optional<Answer> TryAnswerGather(std::map<uint32_t, std::string> values);
   std::optional<Answer> TryAnswerBarrier();
-  std::optional<Answer> TryAnswerFinish() const;
+  std::optional<Answer> TryAnswerFinish();
+  Answer AnswerBegin();
+  // The answer kLost, if a machine's loss ends the script.
+  std::optional<Answer> EndForLoss();
   void RequestJoinState();
   // Tells the user what a long request waits for.
   void ReportAwaited();

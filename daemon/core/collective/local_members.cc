@@ -50,7 +50,7 @@ void LocalMembers::On(const MemberMessageReceived& event) {
 
 void LocalMembers::On(const MemberMessageEnded& event) {
   const auto found = members_.find(event.attach);
-  if (found != members_.end()) found->second->Ended(event.call, event.has_arrived);
+  if (found != members_.end()) found->second->Ended(event);
   CarryLocalMessages();
 }
 
@@ -78,7 +78,7 @@ void LocalMembers::CarryLocalMessages() {
   for (; !local_.empty(); local_.pop_front()) {
     const SendMemberMessage& sent = local_.front();
     for (auto& [attach, member] : members_) member->Take(*sent.message);
-    members_.at(sent.attach)->Ended(sent.call, /*has_arrived=*/true);
+    members_.at(sent.attach)->Ended({sent.attach, sent.call, /*has_arrived=*/true});
   }
 }
 

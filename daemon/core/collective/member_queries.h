@@ -13,19 +13,31 @@
 namespace weightmesh::collective {
 
 // Whether the machine's script will go on to take steps.
-inline bool Trains(const MemberStatus& status) { return !status.has_finished && !status.hangs; }
+inline bool Trains(const MemberStatus& status) {
+  return !status.has_finished && !status.hangs && status.lost_rank == kNone;
+}
+
+// Whether the machine's script is in a loop that the loss of another machine ends.
+inline bool NeedsAllMachines(const MemberStatus& status) {
+  return status.loop != Loop::kNotBegun && !status.keeps_going;
+}
+
+// Whether that machine's script is exiting, and may still do so with an error.
+inline bool IsExiting(const MemberStatus& status) {
+  return status.has_finished && !status.has_succeeded && !status.hangs && status.lost_rank == kNone;
+}
 
 // The machine's name and process ranks, for messages to the user.
 inline std::string NameOf(const MemberStatus& status) {
-  const uint64_t first = status.position.node_rank * status.position.ranks;
-  if (status.position.ranks == 1) return absl::StrCat(status.name, " (rank ", first, ")");
-  return absl::StrCat(status.name, " (ranks ", first, " to ", first + status.position.ranks - 1,
-                      ")");
+  const uint64_t first = status.first_rank;
+  if (status.ranks == 0) return status.name;
+  if (status.ranks == 1) return absl::StrCat(status.name, " (rank ", first, ")");
+  return absl::StrCat(status.name, " (ranks ", first, " to ", first + status.ranks - 1, ")");
 }
 
-// Whether both have the same --nnodes and --nproc-per-node. A guest with 0 ranks takes the host's.
-inline bool SizesMatch(const MemberPosition& guest, const MemberPosition& host) {
-  return guest.machines == host.machines && (guest.ranks == 0 || guest.ranks == host.ranks);
+// Whether both allow the same number of machines, so that they can be of one job.
+inline bool SizesMatch(const MemberPosition& one, const MemberPosition& another) {
+  return one.machines_max == another.machines_max;
 }
 
 // The present machines that have a node rank, in any generation of the job.
@@ -52,9 +64,11 @@ inline std::vector<uint32_t> TrainingRanks(const MemberPosition& own, const Remo
   for (const auto& [id, other] : others.all()) {
     const MemberPosition& theirs = other.position();
     if (!theirs.has_rank() || theirs.generation != own.generation) continue;
-    // A finished machine counts up to its last step.
-    const bool is_there = other.status.has_finished ? theirs.step >= own.step
-                                                    : other.is_present() && !other.status.hangs;
+    // A finished machine counts up to its last step. One that has ended for another's loss counts,
+    // too, so that all survivors agree on which of them saves the model.
+    const bool is_alive = other.is_present() || other.status.lost_rank != kNone;
+    const bool is_there =
+        other.status.has_finished ? theirs.step >= own.step : is_alive && !other.status.hangs;
     const bool has_begun = theirs.first_barrier <= std::max(own.passed_barrier, own.first_barrier);
     if (is_there && has_begun) training.insert(theirs.node_rank);
   }

@@ -1,17 +1,16 @@
 // Gives the machines of a `weightmesh run --ddp` job their node ranks, as torchrun's rendezvous
 // does, but without a coordinator. Each machine runs this on the statuses that the others send it.
 //
-// A machine without a rank is a *candidate*, and one with a rank is a *holder*. The candidate that
-// asks for rank 0 starts a *world* (one generation of the job) once enough machines wait. From then
-// on the lowest holder that is able to (the *host*) grants the free ranks.
+// A machine without a rank is a *candidate*, and one with a rank is a *holder*. The candidate with
+// the best claim to rank 0 starts a *world* (one generation of the job) once enough machines wait.
+// From then on the lowest holder that is able to (the *host*) grants the free ranks.
 //
 // What happens to a late candidate depends on the script's training loop. A *joinable* loop grants
 // it a rank, and a *plain* one refuses it. With a *restartable* loop it waits until all machines
 // restart from a checkpoint.
 //
-// In a position, `machines` is --nnodes and `ranks` is --nproc-per-node. A candidate's `node_rank`
-// is the one that it asks for, or kNone. `count` counts the script's collectives. `machines` and
-// `ranks` are the *sizes*, which must match on all machines.
+// A candidate's `node_rank` is the one that it asks for, or kNone. `count` counts the script's
+// collectives.
 //
 // The owner calls Advance after every event, and Take for a host's Grant. While this machine is a
 // candidate, it also polls Refusal and TakeNotice. own_ is this machine's status, which
@@ -20,7 +19,6 @@
 
 #include <algorithm>
 #include <set>
-#include <tuple>
 #include <utility>
 
 #include "absl/strings/str_cat.h"
@@ -40,6 +38,10 @@ constexpr absl::Duration kFailTogether = absl::Seconds(8);
 constexpr absl::Duration kFreeRankTimeout = absl::Seconds(40);
 // A candidate says what it waits for only after this time, by which it has heard of the others.
 constexpr absl::Duration kNoticeDelay = absl::Seconds(3);
+// A world that could still get better begins when no machine has come for this long. The first one
+// waits as long as torchrun's last call. A restart only waits for a launcher to restart its script.
+constexpr absl::Duration kLastCall = absl::Seconds(30);
+constexpr absl::Duration kLastCallOfRestart = absl::Seconds(5);
 
 }  // namespace
 
@@ -69,10 +71,16 @@ size_t RankAssignment::Count() const {
                                    [](const auto& each) { return each.second.is_present(); });
 }
 
-bool RankAssignment::HasPlainLoop() const { return HasLoop(membership_, Loop::kPlain); }
+// A loop that does not keep going ends after a loss, so a late machine may get into the next world.
+bool RankAssignment::HasPlainLoop() const {
+  return std::ranges::any_of(RankHolders(membership_), [](const RemoteMember* other) {
+    const MemberStatus& status = other->status;
+    return status.loop == Loop::kPlain && status.keeps_going && !status.has_finished;
+  });
+}
 
 bool RankAssignment::IsRestartable() const {
-  return HasLoop(membership_, Loop::kRestartable) && !HasPlainLoop();
+  return HasLoop(membership_, Loop::kRestartable) && !HasLoop(membership_, Loop::kPlain);
 }
 
 // Whether another machine has passed init_process_group, and has not begun its training loop.
@@ -86,14 +94,15 @@ bool RankAssignment::IsLoading() const {
 // Makes this machine a holder in the world of `host`, and tells the others.
 void RankAssignment::TakeRank(const MemberPosition& host, const Grant& grant) {
   MemberPosition& position = own_.position;
-  WEIGHTMESH_INVARIANT(!position.has_rank() && grant.node_rank < position.machines);
+  WEIGHTMESH_INVARIANT(!position.has_rank() && grant.node_rank < host.machines);
   position.generation = host.generation;
-  position.ranks = host.ranks;
+  position.machines = host.machines;
+  position.machines_min = host.machines_min;
+  position.machines_needed = 0;
   position.node_rank = grant.node_rank;
   position.tenure = grant.tenure;
   // A late machine learns later at which step it begins. The others begin at the first one.
   position.first_barrier = grant.is_late ? kNone : 0;
-  own_.volunteers = false;
   join_info = grant.join_info;  // opaque bytes from the host's script, for a late machine
   membership_.Expect(grant.present);
   sender_->Announce(/*is_urgent=*/true);
@@ -102,42 +111,65 @@ void RankAssignment::TakeRank(const MemberPosition& host, const Grant& grant) {
 void RankAssignment::Take(const RemoteMember& from, const Grant& grant) {
   const MemberPosition& position = own_.position;
   if (position.has_rank() || !SizesMatch(position, from.position()) ||
-      grant.node_rank >= position.machines)
+      grant.node_rank >= from.position().machines)
     return;
   TakeRank(from.position(), grant);
 }
 
-// This machine starts a new world if it asks for rank 0, all machines are there, and none has a
-// rank. Of several that ask for rank 0, the lowest id does.
-bool RankAssignment::MayStartWorld(const std::vector<const RemoteMember*>& candidates) const {
-  const MemberPosition& position = own_.position;
-  const auto goes_first = [&](const RemoteMember* other) {
-    return other->position().node_rank == 0 && other->position().id < position.id;
-  };
-  return position.node_rank == 0 && candidates.size() + 1 >= position.machines &&
-         RankHolders(membership_).empty() && std::ranges::none_of(candidates, goes_first);
+// This machine starts a new world if it has the best claim to rank 0, and enough machines are
+// there. Machines that have only joined do not start one by themselves, because they may just be
+// cut off from the job.
+bool RankAssignment::MayStartWorld(const NextWorld& next, absl::Time now) const {
+  if (next.rank_0 != &own_ || next.present < next.needed || !next.has_known_machine) return false;
+  if (next.machines == own_.position.machines_max && own_.position.node_rank == 0) return true;
+  const bool job_may_train = std::ranges::any_of(membership_.all(), [](const auto& each) {
+    const RemoteMember& other = each.second;
+    return other.position().has_rank() && !other.status.has_left && !other.is_daemon_gone;
+  });
+  return next.is_restart ? now >= last_change_at_ + kLastCallOfRestart
+                         : now >= last_change_at_ + kLastCall && !job_may_train;
 }
 
-// A candidate may volunteer for rank 0, and may start a world. A holder grants the free ranks if it
-// is the host.
+void RankAssignment::AdvanceCandidate(absl::Time now) {
+  MemberPosition& position = own_.position;
+  // Refusal counts the time without a free rank, and TakeNotice that of waiting for a restart. Each
+  // clock is reset while its condition does not hold.
+  const bool is_free = !WhyNoRankIsFree().has_value();
+  if (is_free) rank_free_at_ = now;
+  bool has_world = false;
+  bool is_restarting = false;  // with the machines of its own last world
+  for (const RemoteMember* holder : RankHolders(membership_)) {
+    if (holder->status.hangs && !holder->status.keeps_going) continue;  // its world has ended
+    has_world = true;
+    is_restarting |= holder->position().generation == position.last_generation;
+  }
+  if (!is_free || !IsRestartable() || is_restarting) awaits_restart_since_ = now;
+  // Another side has gone on, so this one no longer has to wait for a quorum.
+  if (has_world && !is_restarting && std::exchange(position.machines_needed, 0) != 0)
+    sender_->Announce(/*is_urgent=*/true);
+  if (has_world) {
+    last_change_at_ = now;
+    return;
+  }
+  const NextWorld next = PlanNextWorld(own_, membership_);
+  if (std::exchange(last_present_, next.present) != next.present) last_change_at_ = now;
+  if (!MayStartWorld(next, now)) return;
+  // The founder's own id names the new world, and an empty Grant gives it rank 0.
+  TakeRank(
+      {.machines = next.machines, .machines_min = next.machines_min, .generation = position.id},
+      {});
+}
+
+// A candidate may start a world. A holder grants the free ranks if it is the host.
 void RankAssignment::Advance(absl::Time now) {
-  const MemberPosition& position = own_.position;
-  if (!position.has_rank()) {
-    Volunteer(now);
-    // Refusal counts the time without a free rank, and TakeNotice that of waiting for a restart.
-    // Each clock is reset while its condition does not hold.
-    const bool is_free = !WhyNoRankIsFree().has_value();
-    if (is_free) rank_free_at_ = now;
-    if (!is_free || !IsRestartable()) awaits_restart_since_ = now;
-  }
+  if (!own_.position.has_rank()) AdvanceCandidate(now);
+  if (!own_.position.has_rank()) return;
   const std::vector<const RemoteMember*> candidates = Candidates();
-  if (!position.has_rank()) {
-    if (!MayStartWorld(candidates)) return;
-    // The founder's own id names the new world, and an empty Grant gives it rank 0.
-    TakeRank({.ranks = position.ranks, .generation = position.id}, {});
-  }
   // In a restartable job nobody grants ranks, because candidates wait for the next world.
-  if (candidates.empty() || own_.loop == Loop::kRestartable || IsRestartable()) return;
+  const bool restarts = std::ranges::any_of(membership_.ranked(), [](const auto& each) {
+    return each.second->status.loop == Loop::kRestartable;
+  });
+  if (candidates.empty() || own_.loop == Loop::kRestartable || restarts) return;
   if (granter_.IsInCharge()) granter_.GrantRanks(candidates, join_info);
 }
 
@@ -153,10 +185,11 @@ std::optional<Answer> RankAssignment::Refusal(absl::Time now) const {
     // the present holders stay.
     const bool sets_the_sizes = theirs.has_rank() || (theirs.node_rank == 0 && !is_restartable);
     if (sets_the_sizes && !SizesMatch(position, theirs)) {
-      return Answer{.type = AnswerType::kRefused,
-                    .text = absl::StrCat(other.status.name, " has --nnodes ", theirs.machines,
-                                         " and --nproc-per-node ", theirs.ranks,
-                                         ": give all machines the same")};
+      return Answer{
+          .type = AnswerType::kRefused,
+          .text = absl::StrCat(other.status.name, " has --nnodes ",
+                               theirs.is_elastic() ? absl::StrCat(theirs.machines_min, ":") : "",
+                               theirs.machines_max, ": give all machines the same")};
     }
   }
   // The wait lets machines that have failed together come back as one new world.
@@ -169,81 +202,60 @@ std::optional<Answer> RankAssignment::Refusal(absl::Time now) const {
 std::optional<Answer> RankAssignment::WhyNoRankIsFree() const {
   const MemberPosition& position = own_.position;
   std::set<uint64_t> taken;
+  bool is_elastic = false;
   for (const RemoteMember* holder : RankHolders(membership_)) {
-    if (!holder->status.has_finished) taken.insert(holder->position().node_rank);
+    // A silent machine may be the one that this one is to replace.
+    if (Trains(holder->status) && membership_.Answers(*holder))
+      taken.insert(holder->position().node_rank);
+    is_elastic |= holder->position().is_elastic();
   }
-  if (taken.size() == position.machines) {
+  if (taken.size() == position.machines_max) {
     return Answer{.type = AnswerType::kExcluded,
-                  .text = absl::StrCat("all ", position.machines,
+                  .text = absl::StrCat("all ", position.machines_max,
                                        " machines of the job are there, so no rank is free. For "
                                        "more, start the job again with a higher --nnodes")};
   }
-  if (!taken.contains(position.node_rank)) return std::nullopt;
+  if (is_elastic || !taken.contains(position.node_rank)) return std::nullopt;
   return Answer{.type = AnswerType::kRefused,
                 .text = absl::StrCat("another machine has the node rank ", position.node_rank,
                                      ": give this one another --node-rank")};
 }
 
-// --- restarts ---
-
-// If the machine of rank 0 is lost, nobody would start the next world. The candidate with the best
-// claim then volunteers for rank 0. It keeps its claim while the others restart, and yields only to
-// a better one.
-void RankAssignment::Volunteer(absl::Time now) {
-  // The position of the machine whose sizes the next world takes, which may be a candidate.
-  const MemberPosition* const sizes = FindHost(own_, membership_);
-  if (sizes == nullptr) return;
-  MemberPosition& position = own_.position;
-  const auto before = std::tuple(position.node_rank, position.ranks);
-  if (RequestedRankOf(own_) == kNone) {  // the user has left this machine's rank open
-    const NextWorld next = PlanNextWorld(own_, membership_, *sizes);
-    if (next.is_rank_0_held) rank_0_held_at_ = now;
-    // Wait a little first, because the machine of rank 0 may be about to enter.
-    const bool is_rank_0_lost = now >= rank_0_held_at_ + kFailTogether;
-    // A running world must be able to restart. Without one, all candidates get time to enter.
-    const bool world_may_begin =
-        sizes->has_rank() ? IsRestartable() : now >= entered_at_ + kFailTogether;
-    const bool may_begin_claim = is_rank_0_lost && world_may_begin && next.missing == 0;
-    const bool has_best_claim = next.new_rank_0 == &own_;
-    own_.volunteers = has_best_claim && (own_.volunteers || may_begin_claim);
-    position.node_rank = own_.volunteers ? 0 : kNone;
-  }
-  // The founder of a world sets --nproc-per-node, so it must know the job's value.
-  if (position.node_rank == 0) position.ranks = sizes->ranks;
-  if (std::tuple(position.node_rank, position.ranks) != before)
-    sender_->Announce(/*is_urgent=*/true);
-}
-
-// Returns for the user why this candidate waits for a restart, but only once. Otherwise it returns
-// an empty string.
+// Returns for the user why this candidate waits, but only once. Otherwise it returns an empty
+// string.
 std::string RankAssignment::TakeNotice(absl::Time now) {
-  const MemberPosition* const sizes = FindHost(own_, membership_);
-  if (sizes == nullptr || now < awaits_restart_since_ + kNoticeDelay) return "";
-  const NextWorld next = PlanNextWorld(own_, membership_, *sizes);
-  // Scripts keep their checkpoints on the machine of rank 0. The others do not restart if the
-  // candidate for that rank has none (saved_step is 0), while they have one.
-  const bool lacks_checkpoint = next.new_rank_0 != nullptr &&
-                                next.new_rank_0->position.node_rank == 0 &&
-                                next.new_rank_0->saved_step == 0 && next.saved_step > 0;
+  if (now >= rank_free_at_ + kNoticeDelay && !std::exchange(has_reported_full_, true)) {
+    return absl::StrCat("this machine cannot train: ", WhyNoRankIsFree()->text, ". It waits for ",
+                        absl::ToInt64Seconds(kFreeRankTimeout),
+                        " s in case another one has just failed, and then exits");
+  }
+  if (now < awaits_restart_since_ + kNoticeDelay) return "";
+  const NextWorld next = PlanNextWorld(own_, membership_);
   // The user must act on this, so it is also said after another notice.
-  if (lacks_checkpoint && !std::exchange(has_reported_checkpoint_, true)) {
+  if (next.saved_step > 0 && next.stored_step == 0 &&
+      !std::exchange(has_reported_checkpoint_, true)) {
     has_reported_wait_ = true;
-    return absl::StrCat(next.new_rank_0 == &own_ ? "this machine" : next.new_rank_0->name,
-                        " would be node rank 0, but lacks the script's checkpoint of step ",
-                        next.saved_step,
-                        ", so the others train on. Put its working folder with the checkpoint "
-                        "back, and start its line again");
+    return absl::StrCat("no machine has the script's checkpoint of step ", next.saved_step,
+                        ", so a restart would lose it. Bring back the working folder of the "
+                        "machine that has written it");
   }
   if (std::exchange(has_reported_wait_, true)) return "";
   if (next.missing != 0) {
-    return absl::StrCat("this machine waits for ", next.missing, " more of the job's ",
-                        sizes->machines,
-                        " machines, because a restart needs all of them. The others train on");
+    return absl::StrCat("this machine waits for ", next.missing, " more, because a restart needs ",
+                        next.needed, " machines");
   }
-  return next.is_rank_0_held
+  const bool has_rank_0 =
+      std::ranges::any_of(RankHolders(membership_), [this](const RemoteMember* each) {
+        return each->position().node_rank == 0 && membership_.Answers(*each);
+      });
+  const bool has_loss =
+      std::ranges::any_of(RankHolders(membership_), [this](const RemoteMember* each) {
+        return !membership_.Answers(*each) || !Trains(each->status);
+      });
+  return has_rank_0 && !has_loss
              ? "this machine waits for the script's next checkpoint, from which all machines "
                "restart"
-             : "this machine waits for the others to restart, because node rank 0 was lost";
+             : "this machine waits for the others to restart, because one was lost";
 }
 
 }  // namespace weightmesh::collective

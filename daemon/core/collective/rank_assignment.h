@@ -2,14 +2,14 @@
 // torchrun's rendezvous does, but without a coordinator. It also decides who is refused. Each
 // machine runs one, on the statuses that the others send it. It runs on the daemon's core thread.
 //
-// A machine without a rank is a *candidate*, and one with a rank is a *holder*. The machine that
-// asks for rank 0 starts a *world* (one generation of the job) once enough machines wait and none
-// trains. From then on, the present holder with the lowest rank *grants* the free ranks. What
-// happens to a late candidate depends on the script's training loop:
+// A machine without a rank is a *candidate*, and one with a rank is a *holder*. The machine with
+// the best claim to rank 0 starts a *world* (one generation of the job) once enough machines wait
+// and none trains. From then on, the present holder with the lowest rank *grants* the free ranks.
+// What happens to a late candidate depends on the script's training loop:
 //
 // - A joinable loop grants it a rank.
 // - A restartable loop makes it wait until all machines restart from a checkpoint, as a new world.
-// - A plain loop refuses it.
+// - A plain loop has no place for it.
 //
 // Invariant: a machine takes a rank only once, and that is below the number of machines.
 #pragma once
@@ -21,6 +21,7 @@
 
 #include "daemon/core/collective/rank_granter.h"
 #include "daemon/core/collective/remote_members.h"
+#include "daemon/core/collective/restart_plan.h"
 
 namespace weightmesh::collective {
 
@@ -43,7 +44,7 @@ class RankAssignment {
   bool IsRestartable() const;
   // Whether other machines have passed init_process_group, and have not begun to train.
   bool IsLoading() const;
-  // Whether another machine trains in a plain loop, which no late machine can enter.
+  // Whether another machine keeps going in a plain loop, which no late machine can enter.
   bool HasPlainLoop() const;
   // The present machines with or without a rank, including this one.
   size_t Count() const;
@@ -52,12 +53,12 @@ class RankAssignment {
   std::string join_info;
 
  private:
-  // Offers to take rank 0 if its machine is lost, and this candidate has the best claim.
-  void Volunteer(absl::Time now);
   // The refusal if all ranks are held, or the one that this machine asks for. Otherwise nothing.
   std::optional<Answer> WhyNoRankIsFree() const;
   std::vector<const RemoteMember*> Candidates() const;
-  bool MayStartWorld(const std::vector<const RemoteMember*>& candidates) const;
+  // Keeps a candidate's clocks, and starts a world if that is up to it now.
+  void AdvanceCandidate(absl::Time now);
+  bool MayStartWorld(const NextWorld& next, absl::Time now) const;
   // Makes this machine a holder in the world of `host`, and tells the others.
   void TakeRank(const MemberPosition& host, const Grant& grant);
 
@@ -68,11 +69,13 @@ class RankAssignment {
 
   // These matter only while this machine is a candidate.
   const absl::Time entered_at_;
-  absl::Time rank_free_at_ = entered_at_;             // when a rank was last free for it
-  absl::Time rank_0_held_at_ = absl::InfinitePast();  // when last seen held; delays Volunteer
-  absl::Time awaits_restart_since_ = entered_at_;     // delays TakeNotice
+  absl::Time rank_free_at_ = entered_at_;          // when a rank was last free for it
+  absl::Time awaits_restart_since_ = entered_at_;  // delays TakeNotice
+  size_t last_present_ = 0;                        // the machines that could form the next world
+  absl::Time last_change_at_ = entered_at_;        // of that number, or when a holder was last seen
+  bool has_reported_full_ = false;
   bool has_reported_wait_ = false;
-  bool has_reported_checkpoint_ = false;  // that the next rank 0 lacks the checkpoint
+  bool has_reported_checkpoint_ = false;  // that no machine has the checkpoint
 };
 
 // The refusal for a machine that comes after the others have begun a plain loop.

@@ -57,8 +57,9 @@ void RankGranter::GrantRanks(std::vector<const RemoteMember*> candidates,
     const uint64_t id = candidate->position().id;
     if (!offers_.contains(id)) {
       while (taken.contains(next)) ++next;
-      uint64_t node_rank = candidate->position().node_rank;
-      if (node_rank == kNone) {  // it has asked for none
+      // In an elastic job a request only sets the order, because the ranks must have no gaps.
+      uint64_t node_rank = position.is_elastic() ? kNone : candidate->position().node_rank;
+      if (node_rank == kNone) {
         if (next < position.machines) {
           node_rank = next;
         } else if (grant.is_late) {

@@ -62,6 +62,17 @@ void ReliableSender::Announce(bool is_urgent) {
   }
 }
 
+void ReliableSender::Knock(const Address& address) {
+  const auto channel = channels_.find(address);
+  if (channel != channels_.end())
+    channel->second.status = std::max(channel->second.status, Due::kSoon);
+}
+
+bool ReliableSender::IsDaemonGone(const Address& address) const {
+  const auto channel = channels_.find(address);
+  return channel != channels_.end() && channel->second.is_daemon_gone;
+}
+
 // The large notes in flight. A message that is stuck at its receiver no longer counts, or it would
 // block all other channels.
 uint64_t ReliableSender::BytesUnderWay() const {
@@ -132,8 +143,9 @@ bool ReliableSender::Send(const Address& address, Channel& channel, const Member
   return true;
 }
 
-void ReliableSender::Ended(uint64_t call, bool has_arrived) {
-  const auto ended = calls_.extract(call);
+void ReliableSender::Ended(const MemberMessageEnded& outcome) {
+  const bool has_arrived = outcome.has_arrived;
+  const auto ended = calls_.extract(outcome.call);
   if (ended.empty()) return;
   const auto& [message, channel_number, bytes, sent_at] = ended.mapped();
   const NodeId node = message->meant_for;
@@ -149,6 +161,7 @@ void ReliableSender::Ended(uint64_t call, bool has_arrived) {
   Channel& channel = found->second;
   WEIGHTMESH_INVARIANT(channel.calls >= 1 && channel.calls <= kChannelCallsMax);
   --channel.calls;
+  channel.is_daemon_gone = outcome.is_daemon_gone;
   if (has_arrived) {
     channel.confirmed_bytes += bytes + kEnvelopeBytes;
     // delay_ is the moving average of a remote call's duration. The new call has a weight of 1/8.

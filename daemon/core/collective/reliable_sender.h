@@ -16,6 +16,7 @@
 
 #include "daemon/core/collective/script_state.h"
 #include "daemon/core/mail/send_window.h"
+#include "daemon/core/messages/events.h"
 #include "daemon/core/messages/member_message.h"
 #include "daemon/core/node/node_context.h"
 
@@ -41,13 +42,17 @@ class ReliableSender {
   // Schedules the status for all known members. Unless it is urgent, it waits until the channel's
   // earlier messages have arrived.
   void Announce(bool is_urgent);
+  // Schedules the status for one member, to find out whether its daemon is still there.
+  void Knock(const Address& address);
   // Sends everything that is due, as far as the window allows.
   void Flush(const MemberStatus& status);
   // Reports the outcome of a call. If it has failed, its notes are queued again.
-  void Ended(uint64_t call, bool has_arrived);
+  void Ended(const MemberMessageEnded& outcome);
 
   // Whether all known members have received everything.
   bool IsDone() const;
+  // Whether the channel's last call has shown that the receiving daemon no longer runs.
+  bool IsDaemonGone(const Address& address) const;
   // The moving average of a call's duration.
   absl::Duration delay() const { return delay_; }
   // How much each daemon has confirmed, and whether more is in flight, for the progress report.
@@ -63,6 +68,7 @@ class ReliableSender {
     uint32_t calls = 0;                              // in flight; at most kChannelCallsMax
     absl::Time paused_until = absl::InfinitePast();  // after a failed call
     uint64_t confirmed_bytes = 0;
+    bool is_daemon_gone = false;
   };
   struct Call {
     std::shared_ptr<const MemberMessage> message;

@@ -15,6 +15,9 @@
 
 #include <algorithm>
 #include <tuple>
+#include <utility>
+
+#include "daemon/core/collective/member_queries.h"
 
 namespace weightmesh::collective {
 namespace {
@@ -58,6 +61,7 @@ const RemoteMember* RemoteMembers::Receive(const MemberMessage& message) {
     other.node = message.self.node_id;
     other.session = message.self.session;
     other.answered_at = context_->now();
+    other.is_daemon_gone = false;
     // The same holds for a greeting (to the id 0), whose sender may have forgotten this member.
     if (message.to == 0) SetPresent(other, /*is_present=*/false);
     SetPresent(other, !other.status.has_left);
@@ -81,14 +85,38 @@ void RemoteMembers::Tick() {
   const absl::Time now = context_->now();
   for (auto& [id, other] : others_) {
     if (other.status.has_left) continue;  // its agent has ended, so it stays absent
-    if (context_->mesh().Answers(other.node, other.session)) other.answered_at = now;
-    SetPresent(other, now < other.answered_at + kAbsentAfter);
+    if (context_->mesh().Answers(other.node, other.session)) {
+      other.answered_at = now;
+      other.is_daemon_gone = false;
+    } else if (other.is_present()) {
+      other.is_daemon_gone = sender_->IsDaemonGone(other.address());
+      sender_->Knock(other.address());
+    }
+    // Only an answer makes it present again, and not a longer patience.
+    const bool stays = other.is_present() && now < other.answered_at + PatienceWith(other);
+    SetPresent(other, stays || other.answered_at == now);
   }
-  std::erase_if(others_,
-                [now](const auto& entry) { return now > entry.second.answered_at + kAbsentKept; });
-  if (now > expected_until_) expected_.clear();
+  std::erase_if(others_, [&](const auto& entry) {
+    // This script may evaluate for an hour, and must still learn of a loss afterwards.
+    const MemberPosition& theirs = entry.second.position();
+    const bool is_missed = theirs.has_rank() && theirs.generation == own_.position.generation &&
+                           !ranked_.contains(theirs.node_rank);
+    return !is_missed && now > entry.second.answered_at + kAbsentKept;
+  });
+  if (now > expected_until_) vanished_.merge(std::exchange(expected_, {}));
   ListRanked();
   if (!own_.has_left) Greet();
+}
+
+bool RemoteMembers::Answers(const RemoteMember& other) const {
+  return other.is_present() && context_->now() < other.answered_at + kAbsentAfter;
+}
+
+absl::Duration RemoteMembers::PatienceWith(const RemoteMember& other) const {
+  const bool is_needed = NeedsAllMachines(own_) && !other.status.has_succeeded &&
+                         other.position().generation == own_.position.generation;
+  if (!is_needed) return kAbsentAfter;
+  return other.is_daemon_gone && own_.loop == Loop::kRestartable ? kGoneDaemonAwaited : kLostAfter;
 }
 
 // Greets each daemon once, including this one, by opening a channel to the member id 0 there. A
@@ -128,6 +156,7 @@ void RemoteMembers::ListRanked() {
     const MemberPosition& position = other.position();
     if (!own.has_rank() || position.generation != own.generation) continue;
     expected_.erase(position.node_rank);
+    vanished_.erase(position.node_rank);
     if (!other.is_present() || position.machines != own.machines) continue;
     if (position.node_rank == own.node_rank) {
       is_replaced_ |= ClaimOf(position) > ClaimOf(own);

@@ -4,7 +4,7 @@
 //
 // A machine is absent as soon as its *agent*, the process that takes the place of torchrun there,
 // has ended. If its daemon falls silent, it stays present for a few seconds, so that a lost packet
-// or a restarted daemon changes no result.
+// or a restarted daemon changes no result. Where its loss would end the world, it gets a minute.
 #pragma once
 
 #include <cstdint>
@@ -19,6 +19,11 @@ namespace weightmesh::collective {
 // How long a silent machine stays present. With less, a daemon's restart would exclude its machine
 // from a collective. With more, every death would stall the job for longer.
 inline constexpr absl::Duration kAbsentAfter = absl::Seconds(5);
+// The same if the loss of that machine ends the world, which costs far more than a wait.
+inline constexpr absl::Duration kLostAfter = absl::Minutes(1);
+// A job that can restart waits only this long for a daemon that has certainly ended. A launcher
+// starts its daemon again sooner.
+inline constexpr absl::Duration kGoneDaemonAwaited = absl::Seconds(10);
 
 struct RemoteMember {
   MemberStatus status;
@@ -28,6 +33,7 @@ struct RemoteMember {
   // 0 while the member is absent. Otherwise it changes whenever the member may have missed
   // messages, which tells the senders to repeat them.
   uint64_t epoch = 0;
+  bool is_daemon_gone = false;  // it is silent, and not merely cut off
 
   bool is_present() const { return epoch != 0; }
   const MemberPosition& position() const { return status.position; }
@@ -54,12 +60,18 @@ class RemoteMembers {
   const std::map<uint32_t, const RemoteMember*>& ranked() const { return ranked_; }
   // Ranks that are taken by machines from which no message has come yet.
   const std::set<uint32_t>& expected() const { return expected_; }
+  // Ranks that were expected, and whose machines have never been heard from.
+  const std::set<uint32_t>& vanished() const { return vanished_; }
+  // Whether that machine's daemon has answered within kAbsentAfter.
+  bool Answers(const RemoteMember& other) const;
   // Whether that rank's machine was cut off within the last `time`, and may still be alive.
   bool MayReturn(uint64_t node_rank, absl::Duration time) const;
   // Whether another machine has been given this one's rank.
   bool is_replaced() const { return is_replaced_; }
 
  private:
+  // How long that machine stays present while its daemon is silent.
+  absl::Duration PatienceWith(const RemoteMember& other) const;
   void SetPresent(RemoteMember& other, bool is_present);
   // Rebuilds ranked_.
   void ListRanked();
@@ -72,6 +84,7 @@ class RemoteMembers {
   std::map<uint64_t, RemoteMember> others_;
   std::map<uint32_t, const RemoteMember*> ranked_;
   std::set<uint32_t> expected_;
+  std::set<uint32_t> vanished_;
   absl::Time expected_until_;            // then the expected ranks count as absent
   std::map<NodeId, SessionId> greeted_;  // the daemon processes that were greeted
   uint64_t last_epoch_ = 0;

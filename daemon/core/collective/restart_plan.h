@@ -1,7 +1,7 @@
-// Plans the restart by which a `weightmesh run --ddp` job takes a lost machine back. All machines
-// then leave their *world* (one generation of the job), and form a new one from a checkpoint. A
-// machine with a node rank is a *holder*, and one that waits for a rank is a *candidate*. These are
-// pure functions of the machines' statuses, and their results point into those.
+// Plans the next *world* (one generation) of a `weightmesh run --ddp` job: its first, or the one
+// into which all machines restart from a checkpoint after a loss or an arrival. A machine with a
+// node rank is a *holder*, and one that waits for a rank is a *candidate*. These are pure functions
+// of the machines' statuses, and their results point into those.
 #pragma once
 
 #include <cstdint>
@@ -10,26 +10,25 @@
 
 namespace weightmesh::collective {
 
-// What a restart would make of the present machines, including this one.
+// What a start would make of the present machines, including this one.
 struct NextWorld {
-  uint64_t missing = 0;  // ranks for which there is no machine
-  bool is_rank_0_held = false;
-  const MemberStatus* new_rank_0 = nullptr;  // the candidate with the best claim to rank 0
-  uint64_t saved_step = 0;                   // the newest checkpoint of any holder
+  uint64_t present = 0;       // the machines that could take part
+  uint64_t machines_min = 0;  // the job's MIN, which a machine that joins may not have known
+  uint64_t needed = 0;        // the fewest with which this world can begin
+  uint64_t machines = 0;      // its size
+  // How many more must come. Two that ask for the same rank of a fixed world count as one.
+  uint64_t missing = 0;
+  const MemberStatus* rank_0 = nullptr;  // null if all ask for other ranks
+  bool has_known_machine = false;        // one has held a rank, or asks for one
+  bool is_restart = false;               // one holds or has held a rank
+  uint64_t saved_step = 0;               // the newest checkpoint that a holder knows of
+  uint64_t stored_step = 0;              // the newest that one of these machines has
 };
 
-// The node rank that a machine holds, or that its user has asked for. Otherwise kNone.
-uint64_t RequestedRankOf(const MemberStatus& status);
+NextWorld PlanNextWorld(const MemberStatus& own, const RemoteMembers& others);
 
-// The machine whose --nnodes and --nproc-per-node the next world takes; null if none is known.
-const MemberPosition* FindHost(const MemberStatus& own, const RemoteMembers& others);
-
-// Counts only the machines whose --nnodes and --nproc-per-node match those of `host`.
-NextWorld PlanNextWorld(const MemberStatus& own, const RemoteMembers& others,
-                        const MemberPosition& host);
-
-// Whether the script's loop is restartable, and a full new world could begin if all present
-// machines entered again.
+// Whether the script's loop is restartable, and a better world could begin if all present machines
+// entered again. That is one with more machines, or one that has no absent ranks.
 bool MayRestart(const MemberStatus& own, const RemoteMembers& others);
 
 }  // namespace weightmesh::collective

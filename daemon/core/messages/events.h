@@ -308,6 +308,7 @@ struct MemberMessageEnded {
   AttachId attach{};
   uint64_t call = 0;
   bool has_arrived = false;
+  bool is_daemon_gone = false;  // its port is closed, or another daemon has answered there
 };
 
 // The control addresses that the names among the seeds have now. They replace all earlier ones.

@@ -41,7 +41,7 @@ struct Wait {
 };
 
 // The kind of the script's training loop, which decides what happens to a machine that comes late.
-// It can enter a joinable loop, makes a restartable one restart, and is refused by a plain one.
+// It can enter a joinable loop, makes a restartable one restart, and gets no place in a plain one.
 enum class Loop : uint32_t { kNotBegun = 0, kPlain = 1, kJoinable = 2, kRestartable = 3 };
 
 // Every message carries its sender's whole status, so a lost message needs no special repair.
@@ -58,9 +58,16 @@ struct MemberStatus {
   bool has_finished = false;
   bool has_left = false;
   std::vector<Wait> waits = {};
-  uint64_t saved_step = 0;  // the step of the script's newest checkpoint
-  // It asked for no node rank, and now offers to take rank 0, because no other machine does.
-  bool volunteers = false;
+  // These seven are as in its agent's RequestOptions.
+  uint64_t first_rank = 0;
+  uint64_t ranks = 0;
+  uint64_t saved_step = 0;
+  uint64_t stored_step = 0;
+  uint64_t offered_step = 0;
+  bool was_signalled = false;
+  bool has_succeeded = false;
+  bool keeps_going = false;    // its loop trains on without a lost machine
+  uint64_t lost_rank = kNone;  // its script is ending, because that node rank is lost
 };
 
 // A part of one member's value in an all-gather.

@@ -29,6 +29,7 @@ struct DdpRanks {
   uint32_t count = 0;           // 0: the trainer does not run under --ddp
   float step_seconds = 0;       // their usual step, without waits
   bool have_timed_out = false;  // the other machines gave up waiting, and train on without them
+  uint64_t stored_step = 0;     // of the script's newest checkpoint that this machine could supply
   friend bool operator==(const DdpRanks&, const DdpRanks&) = default;
 };
 

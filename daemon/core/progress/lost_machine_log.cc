@@ -84,11 +84,7 @@ std::vector<LostMachine> LostMachineLog::List() const {
   for (const auto& [replica, is_back] : entries_) {
     std::string finding = absl::StrCat("lost ", NameWithRanks(replica.machine, replica.ranks),
                                        " after step ", replica.step, ": ", CauseOfLoss(replica));
-    if (is_back) {
-      finding += ". It came back or was replaced";
-    } else if (replica.ranks.count != 0) {
-      finding += ". The others went on without its data";
-    }
+    if (is_back) finding += ". It came back or was replaced";
     lost.push_back({replica.node, replica.machine, replica.step, is_back, std::move(finding)});
   }
   return lost;

@@ -183,9 +183,9 @@ class Jobs(DdpTest):
         self.assert_ends(self.ddp("--nproc-per-node=2", "sh", "run.sh"), 7)
         self.assertEqual(sorted((self.folder / "log").read_text().split()), ["0", "1", "failed"])
 
-    def test_commands_that_start_different_numbers_of_ranks_are_refused(self):
+    def test_commands_that_hide_different_numbers_of_ranks_are_refused(self):
         inner = f"{shlex.join(TORCHRUN)} --nproc_per_node=$((RANK + 1)) {PLAIN} evaluates"
-        self.assert_ends(self.ddp("--local=2", "sh", "-c", inner), 1, "Start equally many")
+        self.assert_ends(self.ddp("--local=2", "sh", "-c", inner), 1, "each machine's --nproc-per")
 
 
 if __name__ == "__main__":

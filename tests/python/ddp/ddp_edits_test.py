@@ -80,7 +80,7 @@ class Trainer:
 
 def obstacle(trainers, step):
     votes = {k: each.vote(step) for k, each in enumerate(trainers)}
-    return find_obstacle(votes, step, attempt=0, local_world_size=1)
+    return find_obstacle(votes, step, attempt=0, first_rank_beside=lambda rank: rank)
 
 
 class Edits(unittest.TestCase):

@@ -1,8 +1,8 @@
 """Tests a plain DDP script under `weightmesh run --ddp` when machines die or an operator acts.
 
 The launchers, daemons and scripts are real processes on this host. When a machine is lost, the
-others *estimate* the results of collectives without it. Where that is impossible or forbidden, they
-must save the model to the file RESCUED and fail.
+others must save the model to the file RESCUED and fail. With --keep-going they *estimate* the
+results of collectives without it, unless that is impossible or forbidden.
 
 The script "lasts" trains until the file `end` exists. Every fifth step it all-reduces 10**RANK, and
 records the result as the note "sum". So 11 is the exact sum of two ranks. It resumes from
@@ -27,7 +27,7 @@ from launcher.launches import eventually
 class Faults(DdpTest):
     def test_rank_0_dies_after_the_training(self):
         (self.folder / RESCUED).write_text("another job's")
-        self.assert_ends(self.ddp("--local=2", PLAIN, "dies_in_last_save"), 9, "rank 0 is lost")
+        self.assert_ends(self.ddp("--local=2", PLAIN, "dies_in_last_save"), 9, "(rank 0) is lost")
         self.assertEqual(self.assert_equal_on([0, 1], "last"), [self.saved(RESCUED)])
         self.assertEqual((self.folder / "weightmesh-model.1.pt").read_text(), "another job's")
 
@@ -45,11 +45,17 @@ class Faults(DdpTest):
         outputs = net(3 * torch.eye(2)).flatten()
         torch.testing.assert_close(outputs, torch.tensor([1.0, -1.0]), atol=0.1, rtol=0)
 
+    def test_no_result_lacks_a_rank_by_default(self):
+        self.assert_saves_and_fails([PLAIN, "lasts"], r"\(rank 0\) is lost.*--keep-going")
+        self.assertEqual(set(self.notes(1, "sum")), {11})
+
     def test_a_broadcast_has_no_estimate(self):
-        self.assert_saves_and_fails([PLAIN, "broadcasts"], "from rank 0 at .* cannot be estimated")
+        words = "--keep-going", PLAIN, "broadcasts"
+        self.assert_saves_and_fails(words, "from rank 0 at .* cannot be estimated")
 
     def test_an_option_forbids_estimates(self):
-        self.assert_saves_and_fails(["--exact-collectives", PLAIN, "lasts"], "lacks rank 0")
+        words = "--keep-going", "--exact-collectives", PLAIN, "lasts"
+        self.assert_saves_and_fails(words, "lacks rank 0")
         self.assertEqual(set(self.notes(1, "sum")), {11})
 
     def status(self):

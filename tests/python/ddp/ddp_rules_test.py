@@ -20,6 +20,7 @@ from weightmesh.ddp.access_patterns import Access, AccessPatterns, TimeBudget
 from weightmesh.ddp.agent_client import AgentClient
 from weightmesh.ddp.daemon_client import Op, Reply, Request
 from weightmesh.ddp.keys import Key
+from weightmesh.ddp.layout import Layout
 from weightmesh.ddp.matching import Header, find_mismatch
 from weightmesh.ddp.stragglers import Stragglers
 from weightmesh.ddp.votes import Edit, Vote, find_obstacle, find_obstacle_of_shards
@@ -27,7 +28,7 @@ from weightmesh.ddp.votes import Edit, Vote, find_obstacle, find_obstacle_of_sha
 
 def obstacle_at(step, *votes):
     """The obstacle to the first average at `step`, for one rank on each machine. Empty: none."""
-    return find_obstacle(dict(enumerate(votes)), step, attempt=0, local_world_size=1)
+    return find_obstacle(dict(enumerate(votes)), step, 0, first_rank_beside=lambda rank: rank)
 
 
 def rewrite(distance, writes=0):
@@ -157,8 +158,8 @@ class Votes(unittest.TestCase):
 
     def test_the_ranks_of_one_machine_must_have_made_the_same_edit(self):
         votes = {k: Vote(5, rewrite(2 + k), last_move=1) for k in range(2)}
-        self.assertEqual(find_obstacle(votes, step=5, attempt=0, local_world_size=1), "")
-        obstacle = find_obstacle(votes, step=5, attempt=0, local_world_size=2)
+        self.assertEqual(find_obstacle(votes, 5, 0, Layout([1, 1]).first_rank_beside), "")
+        obstacle = find_obstacle(votes, 5, 0, Layout([2]).first_rank_beside)
         self.assertIn("different weights", obstacle)
 
     def test_shards_may_differ_in_their_edits_unless_only_some_have_reached_a_swap(self):

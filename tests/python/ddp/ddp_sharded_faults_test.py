@@ -19,16 +19,25 @@ class Faults(ShardedTest):
         return self.machine(k, "--nproc-per-node=2", *options, SHARDED, "lasts", count=count)
 
     def test_the_others_outlive_rank_0_and_keep_a_whole_model(self):
-        first, *others = (self.start(k, count=3) for k in range(3))
+        first, *others = (self.start(k, "--keep-going", count=3) for k in range(3))
         self.await_note(first, 0, "round", 3)
         first.kill()
         eventually((self.folder / "disk1" / RESCUED).exists, others[0].__str__)
         (self.folder / "end").touch()
         for launch in others:
-            self.assert_ends(launch, 0)
+            self.assert_ends(launch, 1, "The script's own files lack")
         ((digest, _),) = self.assert_equal_on(range(2, 6), "lasts")
         self.assertEqual(self.saved(f"disk1/{RESCUED}"), digest)
         self.assertEqual([x for x in os.listdir(self.folder / "disk1") if "shard" in x], [])
+
+    def test_a_loss_ends_the_job_with_a_whole_model(self):
+        import torch
+
+        first, second = (self.start(k) for k in range(2))
+        self.await_note(first, 0, "round", 3)
+        first.process.terminate()
+        self.assert_ends(second, 1, "(ranks 0 to 1) is lost")
+        self.assertEqual(len(torch.load(self.folder / "disk1" / RESCUED)), 6)
 
     def test_a_stop_writes_the_model_of_all_machines(self):
         import torch

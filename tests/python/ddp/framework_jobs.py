@@ -37,7 +37,8 @@ class FrameworkTest(DdpTest):
 
         Returns the sample numbers that both ranks have used, for each step since the return.
         """
-        launches = [self.machine(k, FRAMEWORKS, framework, count=2) for k in range(2)]
+        words = "--keep-going", FRAMEWORKS, framework
+        launches = [self.machine(k, *words, count=2) for k in range(2)]
         self.await_note(launches[lost], lost, "step", 3)
         launches[lost].kill()
         before = len(self.notes(lost, "step"))

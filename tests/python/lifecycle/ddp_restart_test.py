@@ -1,6 +1,7 @@
 """Tests that a `--ddp` job restarts from the script's checkpoint after a machine has failed.
 
-The machines have separate disks, so the checkpoint must also be copied between them.
+Most of these jobs keep going until then; ddp_fleet_test.py has those that do not. The machines have
+separate disks, so the checkpoint must also be copied between them.
 
 A plain DDP script cannot take in a new machine while it runs, so all machines restart. Each is a
 real launcher that runs trainers.py, which saves every SAVE_STEPS steps and records its starts and
@@ -16,31 +17,18 @@ import unittest
 
 from ddp.ddp_jobs import RESCUED
 from launcher.jobs import JOB_IS_OVER
-from lifecycle.trainer_jobs import SAVE_STEPS, TrainerJobTest
+from lifecycle.trainer_jobs import SAVE_STEPS, PlainJobTest
 
-RESTARTS = "--max-restarts=1"
+RESTARTS = "--max-restarts=1", "--keep-going"
 
 
-class Restarts(TrainerJobTest):
-    def train(self, *options, steps=SAVE_STEPS + 2, **variables):
-        launches = self.begin_all(*options, **variables)
-        for k, launch in enumerate(launches):
-            self.await_step(launch, k, steps)
-        return launches
-
-    def await_start(self, launches, count=2):
-        """Waits for start number `count`, and returns the step at which all have resumed."""
-        for k, launch in enumerate(launches):
-            self.await_note(launch, k, "start", count)
-            self.await_note(launch, k, "step", len(self.notes(k, "step")) + 1)
-        return self.assert_equal_on(range(self.machines), "start")[count - 1][0]
-
+class Restarts(PlainJobTest):
     def assert_finish(self, **variables):
         for launch in self.begin_all(**variables):
             self.assert_ends(launch, 0)
 
     def test_all_restart_from_the_next_save_and_a_replaced_file_is_kept(self):
-        options = RESTARTS, "--nproc-per-node=2"
+        options = *RESTARTS, "--nproc-per-node=2"
         first, second = self.train(*options)
         (self.disk(1) / "out/own.pt").write_text("the user's")
         (self.folder / "crash1").touch()
@@ -55,35 +43,20 @@ class Restarts(TrainerJobTest):
             self.assert_ends(launch, JOB_IS_OVER)
 
     def test_after_a_crash_of_rank_0_all_restart_at_once(self):
-        launches = self.train(RESTARTS)
+        launches = self.train(*RESTARTS)
         (self.folder / "crash0").touch()
         self.assertGreaterEqual(self.await_start(launches), SAVE_STEPS)
         self.assertTrue((self.disk(1) / RESCUED).exists())
 
-    def test_rank_0_without_its_disk_does_not_undo_the_training(self):
-        first, second = self.train(RESTARTS, steps=2 * SAVE_STEPS + 12)
-        first.kill()
-        shutil.rmtree(self.disk(0))
-        self.begin(0, RESTARTS).says("lacks the script's checkpoint")
-        self.await_step(second, 1, self.step_of(1) + SAVE_STEPS)
-        self.assertEqual(len(self.notes(1, "start")), 1)
-
-    def test_a_checkpoint_that_the_script_does_not_read_is_kept(self):
-        launches = self.train(RESTARTS, HABITS="never_resumes")
-        (self.folder / "crash1").touch()
-        self.assertEqual(self.await_start(launches), 0)
-        step = launches[0].says(r"has not resumed from its checkpoint of step (\d+)")[1]
-        self.assertEqual((self.disk(0) / ".weightmesh-kept/1/out/own.json").read_text(), step)
-
     def test_nobody_restarts_if_the_lost_rank_has_files_of_its_own(self):
-        first, second = self.train(RESTARTS, steps=2 * SAVE_STEPS + 2, HABITS="saves_by_rank")
+        first, second = self.train(*RESTARTS, steps=2 * SAVE_STEPS + 2, HABITS="saves_by_rank")
         (self.folder / "crash1").touch()
         self.assert_ends(second, 7, "train on without this machine")
         self.await_step(first, 0, self.step_of(0) + 2)
 
     def test_a_crash_is_the_exit_code_if_the_job_ends_before_a_restart(self):
         (self.folder / "crash1").touch()
-        first, second = self.begin_all(RESTARTS, HABITS="saves_rarely", STEPS="100")
+        first, second = self.begin_all(*RESTARTS, HABITS="saves_rarely", STEPS="100")
         self.assert_ends(first, 0)
         self.assert_ends(second, 7)
 
@@ -136,7 +109,7 @@ class Restarts(TrainerJobTest):
         self.assertTrue((self.disk(0) / RESCUED).exists())
 
     def test_ctrl_c_says_that_the_others_train_on(self):
-        first, _ = self.train(steps=2)
+        first, _ = self.train("--keep-going", steps=2)
         first.process.send_signal(signal.SIGINT)
         first.says("trains on with 1 other machine, without rank 0.*weightmesh stop")
 

@@ -99,3 +99,20 @@ class TrainerJobTest(DdpTest):
             return False
 
         eventually(has_come, launch.__str__)
+
+
+class PlainJobTest(TrainerJobTest):
+    """For jobs that restart. A note "start" is [resumed step, restart count]."""
+
+    def train(self, *options, steps=SAVE_STEPS + 2, **variables):
+        launches = self.begin_all(*options, **variables)
+        for k, launch in enumerate(launches):
+            self.await_step(launch, k, steps)
+        return launches
+
+    def await_start(self, launches, count=2):
+        """Waits for start number `count`, and returns the step at which all have resumed."""
+        for k, launch in enumerate(launches):
+            self.await_note(launch, k, "start", count)
+            self.await_note(launch, k, "step", len(self.notes(k, "step")) + 1)
+        return self.assert_equal_on(range(self.machines), "start")[count - 1][0]

@@ -42,6 +42,11 @@ class Net(torch.nn.Module):
         self.step = lambda: 0
 
     def forward(self, x=None):
+        if not self.training:  # the training raises this loss, so the first checkpoint is the best
+            return {"loss": self.weight.mean()}
+        if (NOTES / f"crash{MACHINE}").exists() and os.environ["LOCAL_RANK"] == "0":
+            (NOTES / f"crash{MACHINE}").unlink()
+            sys.exit(7)
         note("step", [self.step(), self.weight.mean().item()])
         time.sleep(0.03)
         while self.step() == STEPS - 1 and (NOTES / "hold").exists():
@@ -84,10 +89,13 @@ def with_transformers(net):
     options.update(report_to=[], disable_tqdm=True, lr_scheduler_type="constant")
     if "saves_rarely" in HABITS:
         options["save_strategy"] = "no"
+    if "keeps_best" in HABITS:
+        options.update(eval_strategy="steps", eval_steps=SAVE_STEPS, load_best_model_at_end=True)
     arguments = transformers.TrainingArguments(OUT, ddp_find_unused_parameters=False, **options)
     trainer = transformers.Trainer(
-        net, arguments, train_dataset=DATA, optimizers=(optimizer_of(net), None)
+        net, arguments, None, DATA, DATA[:16], optimizers=(optimizer_of(net), None)
     )
+    trainer.can_return_loss = True  # although the rows have no labels
     if "ddp" not in WAY:
         from weightmesh.integrations.transformers import MeshCallback
 
@@ -95,6 +103,7 @@ def with_transformers(net):
     net.step = lambda: trainer.state.global_step
     found = transformers.trainer_utils.get_last_checkpoint(OUT) if "resumes" in HABITS else None
     trainer.train(resume_from_checkpoint=found)
+    note("delivered", net.weight.mean().item())
 
 
 def with_lightning(net):
@@ -144,7 +153,8 @@ def with_plain(net):
     step = 0
     signals = []
     path = f"{OUT}/own{os.environ['RANK']}" if "saves_by_rank" in HABITS else f"{OUT}/own"
-    resume_path = f"{path}.pt.not" if "never_resumes" in HABITS else f"{path}.pt"
+    resumes = "never_resumes" not in HABITS or "--resume" in sys.argv
+    resume_path = f"{path}.pt" if resumes else f"{path}.pt.not"
     try:
         with open_checkpoint(resume_path, "rb") as file:
             weights, state = torch.load(file)
@@ -157,6 +167,7 @@ def with_plain(net):
             sys.exit("no checkpoint")
     dist.init_process_group("gloo")
     note("start", [step, int(os.environ["TORCHELASTIC_RESTART_COUNT"])])
+    note("place", [dist.get_rank(), dist.get_world_size()])
     if "lacks_data" in HABITS:
         sys.exit("no data")
     if "catches_sigterm" in HABITS:
@@ -169,9 +180,6 @@ def with_plain(net):
         step += 1
         if "catches_sigterm" in HABITS:
             dist.all_reduce(stops := torch.tensor(len(signals)))
-        if (NOTES / f"crash{MACHINE}").exists() and os.environ["LOCAL_RANK"] == "0":
-            (NOTES / f"crash{MACHINE}").unlink()
-            sys.exit(7)
         is_due = step % SAVE_STEPS == 0 and "saves_rarely" not in HABITS
         if (is_due or stops) and (dist.get_rank() == 0 or "saves_by_rank" in HABITS):
             draft = path + (".pt" if "://" in path else ".new")
@@ -182,6 +190,8 @@ def with_plain(net):
             if "://" not in path:
                 os.replace(draft, f"{path}.pt")
             note("saved", step)
+    dist.all_reduce(ranks := torch.tensor(1 << dist.get_rank()))
+    note("ranks", ranks.item())
     dist.destroy_process_group()
 
 

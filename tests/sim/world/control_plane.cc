@@ -11,6 +11,7 @@ namespace weightmesh::sim {
 namespace {
 
 constexpr char kAnother[] = "another daemon answers at its address";
+constexpr char kRefused[] = "connection refused";
 
 // A daemon refuses a call that is meant for another node.
 bool IsAnother(NodeId meant_for, const SimNode* callee) {
@@ -78,8 +79,7 @@ void ControlPlane::Start(Call new_call) {
   SimNode* const callee = world_->nodes[*call->callee];
   if (!Passes(call->caller, *call->callee)) return;
   if (!callee->process().is_up()) {
-    caller->process().PostToSelf(Delay(*call->callee, call->caller),
-                                 [fail] { fail("connection refused"); });
+    caller->process().PostToSelf(Delay(*call->callee, call->caller), [fail] { fail(kRefused); });
     return;
   }
   const auto reply = [this, call, end, caller,
@@ -144,13 +144,13 @@ void ControlPlane::PassLetter(uint32_t node, const SendMemberMessage& action) {
   Call call{node, callee, action.timeout, nullptr, nullptr};
   call.serve = [this, callee, action](const Reply& reply) {
     SimNode* const peer = world_->nodes[*callee];
-    const bool is_taken = !IsAnother(action.message->meant_for, peer) &&
-                          peer->core().Knows(action.message->self.node_id);
+    const bool is_another = IsAnother(action.message->meant_for, peer);
+    const bool is_taken = !is_another && peer->core().Knows(action.message->self.node_id);
     if (is_taken) peer->Step(MemberMessageReceived{action.message});
-    reply(MemberMessageEnded{action.attach, action.call, is_taken});
+    reply(MemberMessageEnded{action.attach, action.call, is_taken, is_another});
   };
-  call.fail = [action](const std::string&) -> Event {
-    return MemberMessageEnded{action.attach, action.call, false};
+  call.fail = [action](const std::string& reason) -> Event {
+    return MemberMessageEnded{action.attach, action.call, false, reason == kRefused};
   };
   Start(std::move(call));
 }

@@ -8,6 +8,7 @@
 // an average or a joiner needs state. The agent then serves that gather and repeats its request.
 #pragma once
 
+#include <algorithm>
 #include <functional>
 #include <map>
 #include <memory>
@@ -24,8 +25,9 @@ namespace weightmesh::collective {
 
 // What the simulated training script does.
 struct Script {
-  uint64_t machines = 4;
-  uint64_t ranks = 1;  // --nproc-per-node
+  uint64_t machines = 4;      // the MAX of --nnodes
+  uint64_t machines_min = 0;  // its MIN, if the job is elastic
+  uint64_t ranks = 1;         // --nproc-per-node
   uint64_t steps = 40;
   absl::Duration step_time = absl::Milliseconds(100);
   uint64_t gathers_every = 1;  // steps; 0: never
@@ -37,8 +39,15 @@ struct Script {
   uint64_t source = kNone;   // for a broadcast: the node rank whose value is required
   uint64_t timeout_ms = 0;   // how long the others wait for this script; 0: forever
   bool is_joinable = false;
-  bool restarts = false;           // its loop is restartable
-  uint64_t saved_step = 0;         // of its last checkpoint; 0: none
+  bool restarts = false;      // its loop is restartable
+  bool keeps_going = true;    // it trains on without a lost machine
+  bool needs_all = false;     // it cannot change its world size
+  uint64_t saved_step = 0;    // of its last checkpoint; 0: none
+  uint64_t stored_step = 0;   // of the checkpoint on its machine
+  uint64_t offered_step = 0;  // of the checkpoint that it wants backed up
+  bool was_signalled = false;
+  bool fails_at_exit =
+      false;  // as by sys.exit(1), which looks like a finish until the process ends
   absl::Duration setup_time = {};  // between the first gather and the training
   // Each collective reserves `block` counts, and is sent as `pieces` gathers under the first ones.
   uint64_t block = 1;
@@ -49,12 +58,16 @@ class ScriptedAgent {
  public:
   using Values = std::map<uint32_t, std::string>;
 
+  // `former` is this machine's position before a restart.
   ScriptedAgent(sim::Simulator* sim, uint32_t node, uint64_t id, uint64_t requested_rank,
-                const Script& given)
+                const Script& given, const MemberPosition& former = {})
       : script(given),
         position{.id = id,
                  .machines = given.machines,
-                 .ranks = given.ranks,
+                 .machines_min = std::max(given.machines_min, former.machines_min),
+                 .machines_max = given.machines,
+                 .machines_needed = former.machines_needed,
+                 .last_generation = former.generation,
                  .node_rank = requested_rank},
         sim_(*sim),
         node_(sim->node(node)) {
@@ -75,7 +88,7 @@ class ScriptedAgent {
       });
     });
     is_entering_ = true;
-    Send({.options = {.saved_step = script.saved_step},
+    Send({.options = {.stored_step = script.stored_step},
           .position = position,
           .present = present,
           .value = absl::StrCat("host", node_.index())});
@@ -123,7 +136,7 @@ class ScriptedAgent {
   }
   void Step() {
     if (step >= script.steps) {
-      return SendRequest({RequestType::kFinish}, "", [this] {
+      return SendRequest({RequestType::kFinish, {count_}}, "", [this] {
         has_finished = true;
         Kill();
       });
@@ -170,7 +183,15 @@ class ScriptedAgent {
     options.step_us = absl::ToInt64Microseconds(script.step_time);
     options.timeout_ms = script.timeout_ms;
     options.restarts = script.restarts ? 1 : 0;
+    options.keeps_going = script.keeps_going ? 1 : 0;
+    options.needs_all = script.needs_all ? 1 : 0;
     options.saved_step = script.saved_step;
+    options.first_rank = position.node_rank * script.ranks;
+    options.ranks = script.ranks;
+    options.stored_step = script.stored_step;
+    options.offered_step = script.offered_step;
+    options.has_succeeded = options.type == RequestType::kFinish && !script.fails_at_exit ? 1 : 0;
+    options.was_signalled = script.was_signalled ? 1 : 0;
     open_requests_.emplace_back(Request{.options = options, .value = std::move(value)},
                                 std::move(then));
     Send(open_requests_.back().first);
@@ -183,7 +204,7 @@ class ScriptedAgent {
     last = answer;
     position = answer.position;
     present = answer.present;
-    // This covers kRefused and kExcluded.
+    // This covers kRefused, kExcluded and kLost.
     if (answer.type >= AnswerType::kRefused) return Kill();
     if (std::exchange(is_entering_, false)) {
       return open_requests_.empty() ? std::exchange(then_, nullptr)()

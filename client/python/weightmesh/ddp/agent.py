@@ -3,16 +3,17 @@
 The local weightmesh daemon connects this machine to the others. One *start* of the script has these
 stages:
 
-1. The agent gets a node rank from the daemon.
+1. The agent gets a node rank, and agrees with the others on the job's settings (JobEntry).
 2. The agents copy the script's last checkpoint to the machines that lack it (CheckpointCopy).
 3. It starts this machine's ranks with torchrun's variables. If the command runs a torchrun of its
    own, as `accelerate launch` does, that torchrun hands its ranks over to the agent (Handover).
 4. Its Hub passes the ranks' requests on to the daemon. When one rank fails, the agent ends them
    all.
 
-Another start follows if a machine leaves before the first step, if a rank requests a restart, or if
-the script fails before its first step while it lacks checkpoint files. The agent and its ranks
-share a temporary folder, in which an empty file (a `*_MARK`) serves as a flag.
+Another start follows if a machine leaves before the first step, or later if the job allows
+restarts. It also does if a rank requests it, or if the script fails before its first step while it
+lacks checkpoint files. The agent and its ranks share a temporary folder, in which a file (a
+`*_MARK`) serves as a flag.
 
 Three objects carry the state that the decisions here read:
 
@@ -20,9 +21,9 @@ Three objects carry the state that the decisions here read:
   first step of this start, and `present` has the node ranks of the machines that are still there.
 - `_checkpoints` does stage 2. Its `lacks_files` says that it has skipped a copy because the script
   seemed not to resume. insist() makes the next start copy anyway.
-- `_plan` has the user's options, such as --node-rank and --nproc-per-node.
+- `_entry.plan` has the job's options, such as --keep-going.
 
-Restart and TransferError lead to another start. Stop ends the agent with a message for the user.
+Restart and TransferError lead to another start, and Lost may. Stop ends the agent with a message.
 Each wait for the daemon or the ranks goes through `_poll`, which may raise Restart, Stop or _Ended.
 """
 
@@ -30,9 +31,9 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
-import json
 import os
 import select
+import shlex
 import signal
 import socket
 import subprocess
@@ -43,18 +44,20 @@ from typing import Sequence
 from .. import _names, _trainer_events
 from .._folder import read_json, write_json
 from .._native.transfer import TransferError
-from ..launcher import gpus, torchrun
+from ..launcher import torchrun
 from ..launcher.addresses import LOOPBACK
 from ..launcher.children import CHECKPOINT_GRACE_SECONDS, CHECKPOINT_MARK
 from ..launcher.messages import JOB_IS_OVER, Stop, describe_end, say
-from .agent_gather import AgentGather
+from .checkpoint_backup import CheckpointBackup
 from .checkpoint_copy import CheckpointCopy
-from .daemon_client import NONE, POLL_SECONDS, DaemonClient, Op, Sockets
+from .daemon_client import POLL_SECONDS, DaemonClient, Lost, Op, Sockets
 from .hub import SAVE_MARK, SIGNAL_MARK, Hub, NodeInfo, Restart
 from .inner_launch import Handover, Workers
+from .job_entry import JobEntry
+from .layout import Layout
 from .plan import Plan
 from .rank_environment import AgentInfo, rank_environment
-from .save_record import RESTART_REQUEST, START_INFO, StartInfo
+from .save_record import RESTART_REQUEST, START_INFO
 from .worker_group import GRACE_SECONDS, WorkerGroup
 
 # After one rank has failed, the others get this long to print their own errors and exit.
@@ -62,10 +65,14 @@ _SAME_END_SECONDS = 2
 # A *false start* is a restart before the first step. Each machine that the user restarts costs one,
 # so the limit is generous. It only ends a loop in which one machine always fails.
 _FALSE_STARTS_MAX = 16
-# As --nproc-per-node, this lets the daemon choose the number of ranks that the other machines have.
-_AS_THE_OTHERS = "0"
 # The agent forwards these signals to its ranks. Others reach the whole process group anyway.
 _FORWARDED_SIGNALS = signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2
+_CURES = (
+    "Nobody else does its share of the work, so the job ends. Start all machines again to resume "
+    "from the script's last checkpoint. With --max-restarts the job would wait for a replacement, "
+    "with --nnodes MIN:MAX restart on the machines that are left, and with --keep-going train on "
+    "without that machine's data"
+)
 
 
 class _Ended(Exception):
@@ -78,28 +85,18 @@ class _Restarts:
 
     count: int  # those after the first step; the script sees it as TORCHELASTIC_RESTART_COUNT
     false_starts: int = 0  # in a row
-    expects_resume: bool = False  # a healthy script was ended for a machine that had returned
+    crashes: int = 0  # of this machine's script, if no launcher counts them
 
     def add(self, cause: Exception, has_trained: bool) -> None:
         """Counts a restart, and raises Stop if the job keeps failing before its first step."""
         if has_trained:
             self.count += 1
-            self.false_starts, self.expects_resume = 0, True
+            self.false_starts = 0
         elif self.false_starts < _FALSE_STARTS_MAX:
             self.false_starts += 1
         else:
             cause_text = str(cause) or "a machine keeps leaving before the first step"
             raise Stop(f"the machines cannot start together: {cause_text}. See their output")
-
-
-def _count_ranks(text: str) -> int:
-    """Turns the value of --nproc-per-node into a number, as torchrun does."""
-    if text.isdecimal():
-        return int(text)
-    count = 0 if text == "cpu" else len(gpus.visible(os.environ))
-    if text == "gpu" and not count:
-        raise Stop("--nproc-per-node gpu finds no GPU: check the driver, or give a number")
-    return count or len(os.sched_getaffinity(0))
 
 
 def _end_command(handover: Handover, command: subprocess.Popen[bytes]) -> None:
@@ -114,7 +111,7 @@ class Agent:
     """Runs `command` on this machine until it has finished or failed."""
 
     def __init__(self, plan: Plan, command: Sequence[str]) -> None:
-        self._plan, self._command = plan, command
+        self._command = command
         self._name = os.environ.get("WEIGHTMESH_REPLICA_PREFIX") or socket.gethostname()
         path = os.environ["WEIGHTMESH_SOCKET"]
         self._daemon = DaemonClient(path, _names.run_id(), self._name, self._poll)
@@ -125,6 +122,7 @@ class Agent:
         self._is_evicted = False  # an operator has evicted this machine, and it is the job's last
         self._folder = ""  # the temporary folder of the present start
         self._checkpoints = CheckpointCopy(command, lambda: self._poll([], 0))
+        self._entry = JobEntry(plan, self._daemon, self._checkpoints)
         self._restarts = _Restarts(int(os.environ.get("WEIGHTMESH_RESTART_COUNT", 0)))
         # A decoy at MASTER_PORT. Only a rank without our hooks connects to it, which is an error.
         self._decoy = socket.create_server((LOOPBACK, 0))
@@ -142,97 +140,82 @@ class Agent:
         except _Ended as ended:
             code: int = ended.args[0]
             return code if code >= 0 else 128 - code  # a signal N gives 128 + N, as in a shell
-        if not self._ending_signal:
+        if not (self._ending_signal or _trainer_events.has_happened(_trainer_events.PREEMPTED)):
             self._checkpoints.mark_finished()
+            self._entry.backups.remove()
         return 0
 
     def _start_once(self) -> bool:
         """Runs one start of the script, and cleans up. Returns whether another start follows."""
         parent = os.environ.get(_trainer_events.FOLDER_VARIABLE)
-        restarts = False
+        restarts = stays_connected = False
         with tempfile.TemporaryDirectory(prefix="weightmesh-ddp-", dir=parent) as self._folder:
             try:
-                self._run_command(self._join_job())
+                node, info = self._entry.enter(self._restarts.count)
+                self._restarts.count = info.restart_count
+                write_json(Path(self._folder, START_INFO), info)
+                added = shlex.split(node.plan.resume_arguments) if info.expected_step else []
+                self._run_command(node, [*self._command, *added])
             except (Restart, TransferError) as cause:
                 self._restarts.add(cause, has_trained=self._daemon.has_begun)
-                restarts = True
-            except _Ended:
-                # A failure is final, unless it came before the first step on a machine that has not
-                # got the last checkpoint.
-                has_failed_early = not (self._daemon.has_begun or self._ending_signal)
-                if not (has_failed_early and self._checkpoints.lacks_files):
+                restarts, stays_connected = True, self._daemon.has_begun
+            except Lost as loss:
+                self._on_loss(loss)
+                restarts, stays_connected = True, self._daemon.has_begun
+            except _Ended as ended:
+                if not self._may_try_again(ended.args[0]):
                     raise
-                say("the script may have missed its last checkpoint, and starts again with a copy")
-                self._checkpoints.insist()
                 restarts = True
             finally:
-                self._daemon.socket.close()  # the other machines go on at once
+                # The next start waits for a machine that is still connected, even while it saves.
+                # Otherwise the other machines must learn at once that this one has left.
+                if not stays_connected:
+                    self._daemon.socket.close()
                 self._end_ranks(for_restart=restarts)
                 self._after_ranks.close()
         return restarts
 
-    def _join_job(self) -> NodeInfo:
-        """Takes a node rank, and fetches the last checkpoint. Returns this machine's place."""
-        plan, nnodes = self._plan, _names.replicas_min()
-        if (plan.node_rank or 0) >= nnodes:
-            raise ValueError(
-                f"the node rank is {plan.node_rank}: it must be below --nnodes {nnodes}"
-            )
-        # Without --nproc-per-node, node rank 0 takes torchrun's default and the others follow it.
-        wanted = plan.nproc_per_node or ("1" if plan.node_rank == 0 else _AS_THE_OTHERS)
-        self._daemon.enter(
-            nnodes, _count_ranks(wanted), plan.node_rank, self._checkpoints.saved_step()
-        )
+    def _on_loss(self, loss: Lost) -> None:
+        """Raises Stop, unless the job goes on with a restart."""
+        if self._entry.plan.keeps_going and not loss.restarts:
+            raise Stop(f"{loss}. The script's own files lack the training since then")
+        if not loss.restarts:
+            raise Stop(f"{loss}. {_CURES}")
         own = self._daemon.membership
-        # A restart must ask for the same node rank, because files on this disk may belong to it.
-        self._plan = plan._replace(
-            node_rank=own.node_rank, nproc_per_node=str(own.local_world_size)
-        )
-        is_late = own.first_step_barrier == NONE  # the other machines are already training
-        # The *run info* has the settings of the running job, as a JSON list.
-        run_info = self._daemon.run_info if is_late else b""
-        gather = AgentGather(self._daemon)
-        start_info = self._prepare_files(gather, own.node_rank, run_info)
-        write_json(Path(self._folder, START_INFO), start_info)
-        return NodeInfo(
-            plan,
-            own.node_rank,
-            nnodes,
-            own.local_world_size,
-            # A random number that identifies this start of the job.
-            own.generation,
-            run_info,
-            gather.count,
-        )
+        if (needed := max(own.nnodes_min, own.nnodes_needed)) >= own.nnodes:
+            say(f"{loss}. The script starts again when the job has {needed} machines")
+        else:
+            say(f"{loss}. The script starts again on the machines that are left")
+        self._restarts.add(loss, has_trained=self._daemon.has_begun)
 
-    def _prepare_files(self, gather: AgentGather, node_rank: int, run_info: bytes) -> StartInfo:
-        """Brings the script's last checkpoint to this machine, unless it joins a running job."""
-        if run_info:
-            known = json.loads(run_info)[-1]  # the run info's last entry is meant for the agent
-            return self._checkpoints.without_copy(
-                known.get("job", 0), known.get("start", 0), self._restarts.count
-            )
-        try:
-            info = self._checkpoints.run(
-                gather.all_gather, node_rank, self._restarts.count, self._restarts.expects_resume
-            )
-        except OSError as error:
-            raise Stop(
-                f"the script's checkpoint cannot be copied: {error}. Check the disk"
-            ) from None
-        self._restarts.count = info.restart_count
-        return info
+    def _may_try_again(self, code: int) -> bool:
+        """Whether the agent itself starts the script again after it has failed with `code`."""
+        if self._ending_signal or code == JOB_IS_OVER:
+            return False
+        if not self._daemon.has_begun and self._checkpoints.lacks_files:
+            say("the script may have missed its last checkpoint, and starts again with a copy")
+            self._checkpoints.insist()
+            return True
+        # With --socket there is no launcher, which would otherwise restart this agent.
+        restarts, most = self._restarts, int(os.environ.get("TORCHELASTIC_MAX_RESTARTS", 0))
+        has_launcher = _trainer_events.FOLDER_VARIABLE in os.environ
+        if has_launcher or restarts.crashes >= most or self._daemon.report.was_signalled:
+            return False
+        restarts.crashes += 1
+        restarts.count += 1
+        say(f"the script {describe_end(code)}; restart {restarts.crashes} of {most}")
+        return True
 
-    def _run_command(self, node: NodeInfo) -> None:
+    def _run_command(self, node: NodeInfo, command: Sequence[str]) -> None:
         """Runs the user's command until all its ranks have ended.
 
         Usually each copy of the command is one rank. But a command may start its ranks through
         torchrun. That torchrun then connects to the hub, which raises Handover with the connection.
         """
         # If the command is visibly torchrun, one copy is enough.
-        size = 1 if torchrun.is_in(self._command[:3]) else node.local_world_size
+        size = 1 if torchrun.is_in(command[:3]) else len(node.ranks)
         try:
-            return self._run_ranks(Workers(self._command, os.environ, size), node)
+            return self._run_ranks(Workers(command, os.environ, size), node)
         except Handover as caught:
             handover = caught
         self._take_over(handover, node)
@@ -249,13 +232,16 @@ class Agent:
             # `workers` describes what the inner torchrun would have started. Its `nnodes` has the
             # machine counts that it allows. With 1 it has assumed a single machine, which is no
             # conflict.
-            if 1 not in workers.nnodes and node.nnodes not in workers.nnodes:
+            nnodes = node.layout.nnodes
+            if 1 not in workers.nnodes and nnodes not in workers.nnodes:
                 raise Stop(
                     f"the command expects {workers.nnodes[-1]} machines, and the job has "
-                    f"{node.nnodes}. Give --nnodes, --node-rank and --master-addr to "
+                    f"{nnodes}. Give --nnodes, --node-rank and --master-addr to "
                     "`weightmesh run`, too"
                 )
-            self._run_ranks(workers, node._replace(local_world_size=workers.size))
+            if workers.size != len(node.ranks):  # the other machines likely have the same command
+                node = node._replace(layout=Layout([workers.size] * nnodes))
+            self._run_ranks(workers, node)
             handover.close(has_succeeded=True)
         except Handover:
             raise Stop("each rank starts torchrun again. Give torchrun the script itself") from None
@@ -269,15 +255,26 @@ class Agent:
         """Starts the local ranks, and serves them until all have exited with 0."""
         folder = self._folder
         agent = AgentInfo(self._name, folder, self._decoy.getsockname()[1], self._restarts.count)
-        with contextlib.closing(Hub(folder, self._daemon, node)) as hub:
+        report = self._daemon.report
+        report.first_rank, report.ranks = node.ranks[0], len(node.ranks)
+        record_path = self._checkpoints.record_path
+        backup = CheckpointBackup(record_path, node.node_rank, node.generation, report)
+        self._after_ranks.callback(backup.close)
+        with contextlib.closing(Hub(folder, self._daemon, node, backup)) as hub:
             for k in range(workers.size):
                 self._ranks.start(k, workers, rank_environment(k, node, agent, workers.environment))
             try:
                 self._await_ranks(hub)
-            except Stop:
+            except (Stop, Lost) as end:
                 # The ranks are healthy, so this flag tells them to save their model first.
-                if self._daemon.has_begun:
-                    Path(folder, SAVE_MARK).touch()
+                if self._daemon.has_begun and (isinstance(end, Stop) or end.must_save):
+                    write_json(Path(folder, SAVE_MARK), self._daemon.present)
+                raise
+            except _Ended as ended:
+                # The script has caught a signal and ended well, perhaps together with the others.
+                if ended.args[0] == 0 and (last := hub.last_forwarded) is not None:
+                    report.has_succeeded = True
+                    self._daemon.notify(last._replace(op=Op.FINISH, value=b""))
                 raise
 
     def _await_ranks(self, hub: Hub) -> None:
@@ -290,16 +287,17 @@ class Agent:
                     "the script connects to MASTER_ADDR by itself, which --ddp does not serve. Use "
                     "init_process_group, keep PYTHONPATH, and start Python without -E or -I"
                 )
-        # FINISH is the machines' exit barrier. The agent enters it for its ranks, unless they have
-        # done so themselves, or never reached the daemon, or are ending on a signal.
-        last = hub.last_forwarded
-        if last is not None and last.op != Op.FINISH and not self._ending_signal:
+        # FINISH is the machines' exit barrier. A rank may have passed it already, but only the
+        # agent knows the exit codes.
+        if (last := hub.last_forwarded) is not None:
+            self._daemon.report.has_succeeded = True
             self._daemon.request(last._replace(op=Op.FINISH, value=b""))
 
     def _on_signal(self, number: int, frame: object) -> None:
         """The signal handler. Notes a signal that ends the job, and forwards some to the ranks."""
         is_last_machine = self._daemon.has_begun and len(self._daemon.present) == 1
-        if is_last_machine and not self._is_evicted and _trainer_events.is_evicted():
+        is_evicted = _trainer_events.has_happened(_trainer_events.EVICTED)
+        if is_last_machine and not self._is_evicted and is_evicted:
             # No other machine has the model, so `_poll` raises Stop, and the ranks save it first.
             self._is_evicted = True
             return
@@ -309,6 +307,7 @@ class Agent:
             if self._ranks:
                 # The ranks pass this flag on, so that all machines learn why the script ends.
                 Path(self._folder, SIGNAL_MARK).touch()
+                self._daemon.report.was_signalled = True
         if number in _FORWARDED_SIGNALS:
             self._ranks.send_signal(number)
 
@@ -317,6 +316,9 @@ class Agent:
         ready = select.select(sockets, [], [], seconds)[0]
         if self._is_evicted:
             raise Stop("this was the job's last machine", JOB_IS_OVER)
+        awaits_all = not self._ranks and self._restarts.count and not self._entry.is_elastic
+        if awaits_all and _trainer_events.has_happened(_trainer_events.NO_REPLACEMENT):
+            raise Stop("the lost machine has no restarts left, so the job ends", JOB_IS_OVER)
         # A rank writes this file to request a restart. It may name a checkpoint file that all
         # machines must get first.
         if not ready and (needed := read_json(Path(self._folder, RESTART_REQUEST))) is not None:
@@ -338,7 +340,7 @@ class Agent:
         may_save = self._ending_signal or Path(self._folder, SAVE_MARK).exists()
         seconds_to_sigterm = CHECKPOINT_GRACE_SECONDS if may_save else _SAME_END_SECONDS
         if for_restart:
-            seconds_to_sigterm = _SAME_END_SECONDS if self._daemon.has_begun else 0
+            seconds_to_sigterm = seconds_to_sigterm if self._daemon.has_begun else 0
             # A rank that has requested the restart exits when this file disappears.
             Path(self._folder, RESTART_REQUEST).unlink(missing_ok=True)
         self._ranks.end(seconds_to_sigterm)

@@ -16,10 +16,12 @@ from __future__ import annotations
 
 import os
 import time
+from pathlib import Path
 from typing import TYPE_CHECKING, Callable
 
+from .._folder import read_json
 from .daemon_client import NONE, Op, Reader, Reply, Request
-from .hub import FOLDER_VARIABLE, NodeInfo, connect_to_hub
+from .hub import FOLDER_VARIABLE, SAVE_MARK, NodeInfo, connect_to_hub
 from .keys import Key
 
 if TYPE_CHECKING:  # it imports PyTorch, which this module does not need
@@ -53,18 +55,17 @@ class AgentClient:
         # `plan` has the user's options, and `generation` identifies this start of the job.
         # `run_info` has the settings of a job that is already training, and is otherwise empty.
         self.plan, self.generation, self.run_info = node.plan, node.generation, node.run_info
-        self.node_rank, self.nnodes = node.node_rank, node.nnodes
-        self.local_world_size = node.local_world_size
-        self.rank = self.ranks_of(self.node_rank)[self.local_rank]
-        self.world_size = self.nnodes * self.local_world_size
+        self.node_rank, self.layout = node.node_rank, node.layout
+        self.nnodes, self.world_size = node.layout.nnodes, node.layout.world_size
+        self.rank, self.local_world_size = node.ranks[self.local_rank], len(node.ranks)
         self.present_nodes = tuple(range(self.nnodes))  # node ranks of the machines that train
         # The collectives across machines, and the runs of the Mesh, so far. All ranks count alike.
         self.collective_count = node.collective_count
         self.run_count = 0
         self.hosts: dict[int, str] = {}  # by node rank, as they were at init_process_group
         self.saved_step = 0  # of rank 0's last checkpoint, as far as this rank knows
-        self.is_restartable = False  # a machine that returns waits for a restart
-        self.may_restart = False  # all lost machines are back, and wait for that restart
+        self.is_restartable = False  # all machines restart when one comes or goes
+        self.may_restart = False  # that would now give a larger or a complete world
         self.timeout_ms = 0  # of init_process_group
         self.backend_timeout_ms = 0  # the shortest one of the process groups within this machine
         self.waited_seconds = 0.0  # for other ranks, until the owner resets it
@@ -78,7 +79,13 @@ class AgentClient:
         return self.rank == self.ranks_of(self.present_nodes[0])[0]
 
     def ranks_of(self, node_rank: int) -> range:
-        return range(node_rank * self.local_world_size, (node_rank + 1) * self.local_world_size)
+        return self.layout.ranks_of(node_rank)
+
+    def must_save(self) -> bool:
+        """Whether the agent is ending this healthy script. If so, it updates `present_nodes`."""
+        present = read_json(Path(self.folder, SAVE_MARK))
+        self.present_nodes = tuple(present or self.present_nodes)
+        return present is not None
 
     def absent_ranks(self) -> list[int]:
         """The global ranks on the machines that have died or left."""
@@ -105,17 +112,22 @@ class AgentClient:
             saved_step=self.saved_step,
         )
 
-    def begin_training(self, run_info: bytes, is_restartable: bool) -> None:
+    def begin_training(
+        self, run_info: bytes, is_restartable: bool, needs_all: bool = False
+    ) -> None:
         """Tells the daemon that the training begins, and how to treat a machine that comes later.
 
         If `run_info`, the run's settings, is not empty, that machine joins the running job with
         them. If the job `is_restartable`, it waits until all machines restart. Otherwise it is
-        turned away.
+        turned away. A loop that `needs_all` machines cannot resume with another world size.
         """
         self.is_restartable, self.may_restart = is_restartable, False
         # The daemon needs this only once from each machine.
         if self.local_rank == 0:
-            self.send(self.make_request(Op.BEGIN, value=run_info)._replace(restarts=is_restartable))
+            request = self.make_request(Op.BEGIN, value=run_info)._replace(
+                restarts=is_restartable, keeps_going=self.plan.keeps_going, needs_all=needs_all
+            )
+            self.send(request)
 
     def send(self, request: Request) -> Reply:
         """Sends a request, and returns the first reply, which may be an interrupt."""

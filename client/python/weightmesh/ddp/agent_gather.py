@@ -9,14 +9,9 @@ from __future__ import annotations
 import json
 from typing import Any
 
-from ..launcher.messages import Stop
 from .daemon_client import DaemonClient, Op, Reader, Request, pack_strings
 from .hub import Restart
 from .keys import Key
-
-# The first byte of the agents' all-gathers. In release 0.6 the ranks make the first all-gather,
-# and they refuse this byte, so both sides notice that the releases differ.
-_AGENT_FORMAT = b"\xff"
 
 
 class AgentGather:
@@ -28,7 +23,7 @@ class AgentGather:
 
     def all_gather(self, value: object) -> list[Any]:
         """Returns each agent's JSON value, by node rank. Raises Restart if a machine is absent."""
-        own = pack_strings(_AGENT_FORMAT + json.dumps(value).encode())
+        own = pack_strings(json.dumps(value).encode())
         reply = self._daemon.request(
             Request(Op.ALL_GATHER, Key.of_collective(self.count), value=own)
         )
@@ -36,6 +31,4 @@ class AgentGather:
         values = [Reader(each).string() for each in reply.values.values()]
         if len(values) < self._daemon.membership.nnodes:
             raise Restart
-        if not all(each.startswith(_AGENT_FORMAT) for each in values):
-            raise Stop("another machine has another release of weightmesh. Install the same on all")
-        return [json.loads(each[len(_AGENT_FORMAT) :]) for each in values]
+        return [json.loads(each) for each in values]

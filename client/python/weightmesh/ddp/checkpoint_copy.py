@@ -17,8 +17,8 @@ A ScriptSave is one entry of the record: the files that the script wrote at one 
 checkpoint* is the newest save with an optimizer's state, or else the newest save. The record's
 `received` has the stamps of the files that earlier copies have put on this disk.
 
-For each start the agent calls `saved_step`, and then `run`, or `without_copy` if it joins a running
-job. It calls `insist` before a restart, and `mark_finished` when the script has succeeded.
+For each start the agent calls `stored_step`, and then `run`, or `without_copy` if it joins a
+running job. It calls `insist` before a restart, and `mark_finished` when the script has succeeded.
 """
 
 from __future__ import annotations
@@ -34,7 +34,16 @@ from .._folder import local_folders
 from ..launcher.messages import say
 from . import copy_permissions
 from .copy_permissions import CopyPermissions
-from .save_record import SaveRecord, ScriptSave, StartInfo, keep_files, recorded_name, stamp_of
+from .save_record import (
+    SaveRecord,
+    ScriptSave,
+    StartInfo,
+    describe,
+    keep_files,
+    make_link,
+    recorded_name,
+    stamp_of,
+)
 
 # An all-gather of the agents, through JSON. The result is by node rank.
 Gather = Callable[[object], List[Any]]
@@ -50,7 +59,7 @@ class _Report(NamedTuple):
     position: list[int]
     restart_count: int
     insists: bool  # see CheckpointCopy.insist
-    expects_resume: bool  # we have restarted a healthy script, so it should resume
+    is_resumable: bool  # that checkpoint exists, and its job has not finished
 
     def has_same_save(self, other: _Report) -> bool:
         return (self.job, self.position) == (other.job, other.position)
@@ -62,7 +71,7 @@ class CheckpointCopy:
     def __init__(self, command: Sequence[str], poll: Callable[[], object]) -> None:
         self._command, self._poll = command, poll
         self._folder = os.getcwd()
-        self._record_path = _record_path(command)
+        self.record_path = _record_path(command)
         self._insists = False  # a copy is needed, although the last start has finished
         self._needed: set[str] = set()  # files that the script has tried to read
         self.lacks_files = False  # the last checkpoint seemed unneeded, so it was not copied here
@@ -72,30 +81,30 @@ class CheckpointCopy:
         self._insists, self.lacks_files = True, False
         self._needed.add(needed)
 
-    def saved_step(self) -> int:
+    def stored_step(self) -> int:
         """The step of the last checkpoint that still exists on this disk, or 0."""
-        save = SaveRecord.read(self._record_path).last_checkpoint()
-        # A save without files lies in a bucket, and is taken to exist.
-        return save.step if save and (not save.files or any(map(stamp_of, save.files))) else 0
+        save = SaveRecord.read(self.record_path).last_checkpoint()
+        return save.step if save and save.exists() else 0
 
     def mark_finished(self) -> None:
         """Notes that the script has ended well, so that its next start is taken for a new job."""
-        if (record := SaveRecord.read(self._record_path)).saves:
+        if (record := SaveRecord.read(self.record_path)).saves:
             record.is_finished = True
-            record.write(self._record_path)
+            record.write(self.record_path)
 
     def without_copy(self, job: int, start: int, restart_count: int) -> StartInfo:
         """What the ranks must know if no checkpoint is copied."""
-        return StartInfo(self._record_path, self._folder, job, start, restart_count)
+        return StartInfo(self.record_path, self._folder, job, start, restart_count)
 
     def run(
-        self, gather: Gather, node_rank: int, restart_count: int, expects_resume: bool
+        self, gather: Gather, node_rank: int, restart_count: int, can_resume: bool
     ) -> StartInfo:
         """Finds the source, copies what other machines lack, and returns what the ranks must know.
 
-        All agents call it. It raises TransferError if a machine dies, and OSError.
+        `can_resume` says that the user has given the script's arguments for that. All agents call
+        it. It raises TransferError if a machine dies, and OSError.
         """
-        record = SaveRecord.read(self._record_path)
+        record = SaveRecord.read(self.record_path)
         last = record.last_checkpoint()
         position = [last.start, last.step] if last else []
         own = _Report(
@@ -103,7 +112,7 @@ class CheckpointCopy:
             position=position,
             restart_count=restart_count,
             insists=self._insists,
-            expects_resume=expects_resume,
+            is_resumable=last is not None and last.exists() and not record.is_finished,
         )
         reports = [_Report(*each) for each in gather(list(own))]
         job, source = _find_job_and_source(reports)
@@ -115,7 +124,8 @@ class CheckpointCopy:
         is_source = node_rank == source
         insists = any(each.insists for each in reports)
         # The source broadcasts all its recorded files, and the saves that are worth a copy.
-        offer, saves = gather(self._make_offer(record, insists) if is_source else None)[source]
+        own_offer = self._make_offer(record, insists, is_rank_0=source == 0) if is_source else None
+        offer, saves = gather(own_offer)[source]
         chosen = [ScriptSave(*each) for each in saves]
         description = gather(copy_permissions.describe(offer) if is_source else None)[source]
         permissions = CopyPermissions(description)
@@ -123,7 +133,7 @@ class CheckpointCopy:
         own_files: set[str] = set()
         if last is not None and reports[node_rank].has_same_save(reports[source]):
             own_files = {x for x in last.files if x not in record.received and stamp_of(x)}
-        lacking_here = [x for x in offer if x not in own_files and _describe(x) != offer[x]]
+        lacking_here = [x for x in offer if x not in own_files and describe(x) != offer[x]]
         lacking_by_node = gather(lacking_here)
         lacking_anywhere = {name for each in lacking_by_node for name in each}
         to_copy = lacking_anywhere.intersection(name for each in chosen for name in each.files)
@@ -140,7 +150,7 @@ class CheckpointCopy:
                 participants = transfer_id, len(nodes)
                 wanted, step = set(lacking_here), chosen[-1].step
                 self._copy(files, wanted, permissions, record, participants, step)
-        if not is_source and (files or record.received):
+        if not is_source and (chosen or record.received):
             self._update_record(record, job, chosen, offer)
             # The user may have made an original private since an earlier start copied it.
             for name in record.received.keys() & offer.keys():
@@ -148,18 +158,21 @@ class CheckpointCopy:
         start, step = reports[source].position
         # The ranks check that the script resumes from `expected_step`. If the source's script opens
         # an `uncopied` file, they request a restart with a copy of it.
+        must_resume = reports[source].is_resumable and (restart_count > 0 or can_resume)
         return info._replace(
             start=start + 1,
-            expected_step=step if any(each.expects_resume for each in reports) else 0,
+            expected_step=step if must_resume else 0,
             uncopied=sorted(lacking_anywhere - to_copy) if is_source else [],
         )
 
-    def _make_offer(self, record: SaveRecord, insists: bool) -> tuple[_Offer, list[ScriptSave]]:
+    def _make_offer(
+        self, record: SaveRecord, insists: bool, is_rank_0: bool
+    ) -> tuple[_Offer, list[ScriptSave]]:
         """Returns the source's recorded files, and the saves that the script is likely to read.
 
         Only those saves are copied. They are the last checkpoint and any save that the command line
         names, if the script is likely to resume at all. If the guess is wrong, the machines restart
-        when the script opens another save.
+        when the script opens another save. A new rank 0 also gets saves such as best.pt.
         """
         names = {name for save in record.saves for name in save.files}
         # The record `is_finished` if the last start ended with 0, which suggests a new job.
@@ -172,9 +185,11 @@ class CheckpointCopy:
             inside = [x for x in record.saves if x.files and os.path.dirname(x.files[0]) == folder]
             if len(inside) == 1:
                 chosen += inside
-        if may_resume:
+        if may_resume and is_rank_0:
             chosen += filter(None, [record.last_checkpoint()])
-        offer = {name: found for name in sorted(names) if (found := _describe(name))}
+        elif may_resume:
+            chosen += record.worth_keeping()
+        offer = {name: found for name in sorted(names) if (found := describe(name))}
         return offer, [each for each in record.saves if each in chosen]
 
     def _copy(
@@ -197,13 +212,13 @@ class CheckpointCopy:
         for name in wanted.intersection(files):
             permissions.make_folders(name)
         with contextlib.closing(
-            FileTransfer(stamps, wanted, permissions, f"the checkpoint of step {step}")
+            FileTransfer(stamps, wanted, permissions.of_file, f"the checkpoint of step {step}")
         ) as transfer:
             transfer.run(*participants, self._poll)
             links = {k: x for k, x in files.items() if isinstance(x, str) and k in wanted}
             # `drafts` are the received files, still under temporary names. Another agent with the
             # same disk may have been faster.
-            to_write = [x for x in (*transfer.drafts, *links) if _describe(x) != files[x]]
+            to_write = [x for x in (*transfer.drafts, *links) if describe(x) != files[x]]
             # Existing files that no earlier copy has put here are this machine's own.
             aside = [
                 x for x in to_write if os.path.lexists(x) and stamp_of(x) != record.received.get(x)
@@ -212,11 +227,11 @@ class CheckpointCopy:
             aside += [x for x in transfer.drafts if x not in aside and transfer.is_cut_short(x)]
             aside = [x for x in aside if not os.path.islink(x)]
             if aside:
-                kept = keep_files(aside, self._record_path, self._folder)
+                kept = keep_files(aside, self.record_path, self._folder)
                 say(f"this machine's own {aside[0]} has other content, and is kept in {kept}")
             for name in to_write:
                 if name in links:
-                    _link(name, links[name])
+                    make_link(name, links[name])
                 else:
                     transfer.commit(name)
         # With the source's time, the stamps are equal at the next start.
@@ -234,7 +249,7 @@ class CheckpointCopy:
         # A file that has changed since its copy now counts as this machine's own.
         record.received = {k: x for k, x in record.received.items() if stamp_of(k) == x}
         if record.received and not offer:  # the user has removed the originals, to start over
-            kept = keep_files(record.received, self._record_path, self._folder)
+            kept = keep_files(record.received, self.record_path, self._folder)
             say(f"the job's checkpoints are gone, so this machine's copies have moved to {kept}")
             record.received = {}
         # The script removes its old checkpoints only on the machine that writes them. Their copies
@@ -248,7 +263,7 @@ class CheckpointCopy:
                 os.rmdir(os.path.dirname(name))
         for save in chosen:
             record.add(job, save)
-        record.write(self._record_path)
+        record.write(self.record_path)
 
 
 def _find_job_and_source(reports: list[_Report]) -> tuple[int, int]:
@@ -273,17 +288,3 @@ def _record_path(command: Sequence[str]) -> str:
     if not os.access(folders[0], os.W_OK):
         key = f"{folders.pop(0)} {key}"
     return str(folders[0] / f".weightmesh-saves-{hashlib.sha256(os.fsencode(key)).hexdigest()[:8]}")
-
-
-def _describe(name: str) -> list[int] | str:
-    """The size and time of a file, or the target of a link. Equal ones need no copy."""
-    if not os.path.islink(name):
-        return stamp_of(name)
-    return os.path.relpath(os.path.realpath(name), os.path.realpath(os.path.dirname(name)))
-
-
-def _link(name: str, target: str) -> None:
-    """Atomically makes `name` a symbolic link to `target`."""
-    draft = Path(f"{name}.{secrets.token_hex(6)}")
-    draft.symlink_to(target)
-    draft.replace(name)

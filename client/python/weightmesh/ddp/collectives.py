@@ -5,7 +5,8 @@ from these two. The machines' daemons carry the bytes, and offer only an all-gat
 So the data travels in *pieces*, one all-gather each. The first piece begins with a Header, by which
 all ranks check that they have made the same call. There are four special cases:
 
-- A rank whose machine has died is *absent*. The lowest present rank's data stands in for it.
+- With --keep-going, a rank whose machine has died is *absent*. A reduction uses the present ranks,
+  and in a gather the lowest present rank's data stands in.
 - A *late* machine, which joins a running job, cannot repeat the collectives of the script's setup.
   So their results are recorded on the other machines, and it replays them.
 - Some calls of known frameworks need no other machine, and stay within this one.
@@ -21,6 +22,7 @@ its first step, and `agent.plan.is_exact` stands for --exact-collectives.
 
 from __future__ import annotations
 
+import itertools
 import json
 import time
 import zlib
@@ -146,10 +148,10 @@ class Collectives:
         return [each[len(next_data) :] for each in whole]
 
     def all_gather_pieces(self, name: str, data: Buffer) -> Iterator[list[Buffer]]:
-        """For data of one size on all ranks. Yields each piece of all ranks, and keeps none."""
+        """For data of one size on all ranks. Yields each piece of the present ranks."""
         call = _Call(name, CallSite())
         for pieces in self._stream(call, data):
-            yield self._with_stand_ins(call, pieces.values)
+            yield list(pieces.values.values())
         self._report_absence(call, pieces.values)
 
     def broadcast(
@@ -187,8 +189,9 @@ class Collectives:
     def gather_from_nodes(self, name: str, value: T) -> dict[int, T]:
         """Returns the `value` of each present machine's first rank, by node rank, through JSON."""
         values = self.gather_present(name, json.dumps(value).encode())
-        size = self._agent.local_world_size
-        return {k // size: json.loads(bytes(x)) for k, x in values.items() if k % size == 0}
+        layout = self._agent.layout
+        firsts = (k for k in values if k == layout.first_rank_beside(k))
+        return {layout.node_of(k): json.loads(bytes(values[k])) for k in firsts}
 
     def _assemble(self, call: _Call, data: Buffer, select: Selector) -> dict[int, Buffer]:
         """Runs a whole collective of the script, and returns the selected bytes by rank."""
@@ -259,9 +262,10 @@ class Collectives:
         op = Op.LOCAL_GATHER if self._stays_local(call) else Op.ALL_GATHER
         # The daemons accept only 1 / nnodes of their size limit from one machine, also for a
         # broadcast. So the pieces of a broadcast must shrink in jobs of 32 or more machines.
-        senders = agent.world_size if call.source is None else 1 + agent.nnodes // 32
+        all_ranks = agent.nnodes * max(agent.layout.sizes)
+        senders = all_ranks if call.source is None else 1 + agent.nnodes // 32
         piece_bytes = _PIECES_BYTES // senders // _ELEMENT_BYTES_MAX * _ELEMENT_BYTES_MAX
-        source = NONE if call.source is None else call.source // agent.local_world_size
+        source = NONE if call.source is None else agent.layout.node_of(call.source)
         number = agent.collective_count
 
         def gather(piece: int, value: bytes) -> dict[int, bytes]:
@@ -360,15 +364,20 @@ class Collectives:
         """
         if call.is_machine_local:
             # This machine's values stand in for those of every machine.
-            return [*values.values()] * self._agent.nnodes
+            return list(itertools.islice(itertools.cycle(values.values()), self._agent.world_size))
         stand_in = values[min(values)]
         return [values.get(rank, stand_in) for rank in range(self._agent.world_size)]
 
     def _report_absence(self, call: _Call, values: Mapping[int, Buffer]) -> None:
-        """Tells the user that a result lacks a rank, or fails under --exact-collectives."""
+        """Fails if a result lacks a rank. With --keep-going it only tells the user."""
         if len(values) == self._agent.world_size or call.is_machine_local:
             return
         absent = [rank for rank in range(self._agent.world_size) if rank not in values]
+        if not self._agent.plan.keeps_going:  # the daemon has found no machine to be lost
+            self._fail(
+                f"{call.place} lacks {name_ranks(absent)}, whose script has already ended. All "
+                "ranks must make the same calls, as under torchrun"
+            )
         if self._agent.plan.is_exact:
             self._fail(
                 f"{call.place} lacks {name_ranks(absent)}. Start all machines again, or omit "

@@ -13,6 +13,8 @@ The agent calls `enter` before each start of the script, and then `request` any 
 
 from __future__ import annotations
 
+import contextlib
+import dataclasses
 import enum
 import hashlib
 import io
@@ -39,6 +41,7 @@ _INTERRUPT = 1  # another all-gather must come first
 _NOTICE = 2  # a text for the user; the request stays open
 _REFUSED = 3  # the request has failed
 _NO_PLACE = 4  # likewise, and starting this machine again would not help
+_LOST = 5  # the script must end, usually because a machine is lost
 _CONNECT_SECONDS_MAX = 600  # as long as the other machines wait for this one at the start
 _QUIET_SECONDS = 5  # a daemon restarts within this time, which is not worth a message
 POLL_SECONDS = 0.1
@@ -79,8 +82,39 @@ class Request(NamedTuple):
     timeout_ms: int = 0  # how long the other machines wait for this script; 0: forever
     value: bytes = b""
     members: tuple[int, ...] = ()  # the ranks of a LOCAL_BARRIER; empty means the whole machine
-    restarts: bool = False  # for BEGIN: a machine that returns waits for a restart of all
     saved_step: int = 0  # of the script's last checkpoint
+    # These three describe the training loop, for BEGIN.
+    restarts: bool = False  # all machines restart when one comes or goes
+    keeps_going: bool = False  # it trains on without a lost machine
+    needs_all: bool = False  # it cannot resume with another world size
+
+
+@dataclasses.dataclass
+class MachineReport:
+    """What the agent adds to each request: the last fields of collective::RequestOptions."""
+
+    first_rank: int = 0  # the global rank of this machine's first process
+    ranks: int = 0
+    stored_step: int = 0  # of the newest checkpoint that this machine could supply
+    offered_step: int = 0  # of the checkpoint that node rank 0 is ready to back up
+    was_signalled: bool = False
+    has_succeeded: bool = False  # all ranks have exited with 0
+
+
+class BackupOrder(NamedTuple):
+    """Asks node rank 0 to copy its checkpoint of `step` to the node rank `keeper`."""
+
+    step: int = 0  # 0: there is nothing to copy
+    keeper: int = 0
+
+
+class Lost(Exception):
+    """The script must end, usually because a machine is lost. The text says why."""
+
+    def __init__(self, text: str, recovery: int) -> None:
+        super().__init__(text)
+        # As in collective::Recovery.
+        self.must_save, self.restarts = recovery < 2, recovery > 0
 
 
 class Reply(NamedTuple):
@@ -90,7 +124,8 @@ class Reply(NamedTuple):
     key: Key = Key()
     present: tuple[int, ...] = ()  # node ranks; empty if the hub has answered
     values: dict[int, bytes] = {}  # by node rank
-    may_restart: bool = False  # all lost machines are back, and wait for a restart
+    may_restart: bool = False  # a restart would give a larger or a complete world
+    backup: BackupOrder = BackupOrder()
 
 
 class Membership(NamedTuple):
@@ -99,8 +134,11 @@ class Membership(NamedTuple):
     world: int  # a hash of the run's name
     id: int  # drawn by the agent at each `enter`
     connections: int  # how often the agent has connected, with this id
-    nnodes: int
-    local_world_size: int
+    nnodes: int  # of this start
+    nnodes_min: int  # 0: as on the other machines
+    nnodes_max: int
+    nnodes_needed: int  # for the next start, if that is more than nnodes_min
+    last_generation: int  # of the start before this one
     node_rank: int
     generation: int = 0  # identifies this start of the job; 0 until there is a node rank
     tenure: int = 0  # if two machines have one node rank, the higher tenure keeps it
@@ -129,7 +167,7 @@ class DaemonClient:
     """The client for the socket `path`. `name` is that of this machine.
 
     It calls poll() during every wait, so that the agent can watch its ranks. A refusal by the
-    daemon raises Stop, which ends the agent with a message.
+    daemon raises Stop, which ends the agent with a message, and the loss of a machine raises Lost.
     """
 
     def __init__(self, path: str, run_id: str, name: str, poll: Poll) -> None:
@@ -139,7 +177,7 @@ class DaemonClient:
         self._membership = b""  # the daemon's bytes, which begin with a Membership
         self.present: tuple[int, ...] = ()  # the node ranks of the machines that are still there
         self._begin: Request | None = None  # the BEGIN request of this start, once it is made
-        self._saved_step = 0  # of the checkpoint on this disk
+        self.report = MachineReport()
         self.socket = socket.socket(socket.AF_UNIX)
         self.run_info = b""  # the run's settings, which the daemon gives to a late machine
 
@@ -153,13 +191,14 @@ class DaemonClient:
         return self._begin is not None
 
     def enter(
-        self, nnodes: int, local_world_size: int, node_rank: int | None, saved_step: int
+        self, nnodes_min: int, nnodes_max: int, node_rank: int | None, stored_step: int
     ) -> None:
         """Asks the daemon for a place in the job.
 
-        A `local_world_size` of 0 takes that of the other machines, and a `node_rank` of None takes
-        any free one. `saved_step` is that of the checkpoint on this disk.
+        An `nnodes_min` of 0 takes that of the other machines, and a `node_rank` of None takes any
+        free one. `stored_step` is that of the checkpoint on this disk.
         """
+        last = self.membership if self._membership else None
         # Free node ranks go out in the order of the ids. So each start of the same machines gives
         # them the same ranks, and they find the files that those ranks have written.
         # An id therefore has a 23-bit hash of the host and the folder above its 40 random bits.
@@ -169,26 +208,36 @@ class DaemonClient:
             world=self._world,
             id=member_id,
             connections=0,
-            nnodes=nnodes,
-            local_world_size=local_world_size,
+            nnodes=nnodes_max,
+            nnodes_min=nnodes_min,
+            nnodes_max=nnodes_max,
+            nnodes_needed=last.nnodes_needed if last else 0,
+            last_generation=last.generation if last else 0,
             node_rank=NONE if node_rank is None else node_rank,
         )
         self._membership = _MEMBERSHIP.pack(*membership)
         self.present = ()
         self._begin = None
         self.run_info = b""
-        self._saved_step = saved_step
+        self.report = MachineReport(stored_step=stored_step)
         self.connect()
 
     def request(self, request: Request) -> Reply:
         """Sends a request and returns its reply. It reconnects as often as necessary."""
-        if request.op == Op.BEGIN:
-            self._begin = request
         while True:
             try:
-                return self._exchange(request)
+                reply = self._exchange(request)
+                break
             except ConnectionError:
                 self.connect()
+        if request.op == Op.BEGIN:
+            self._begin = request
+        return reply
+
+    def notify(self, request: Request) -> None:
+        """Sends a last request, and does not wait for its reply."""
+        with contextlib.suppress(OSError):
+            self._send(request)
 
     def connect(self) -> None:
         """Connects to the daemon, and waits for it if it is not running."""
@@ -215,28 +264,25 @@ class DaemonClient:
         # Count this connection. The daemon's bytes after the Membership go back to it unchanged.
         counted = self.membership._replace(connections=self.membership.connections + 1)
         self._membership = _MEMBERSHIP.pack(*counted) + self._membership[_MEMBERSHIP.size :]
-        self._exchange(
-            Request(
-                Op.ENTER,
-                Key(),
-                value=self._name.encode(errors="replace"),
-                saved_step=self._saved_step,
-            )
-        )
+        self._exchange(Request(Op.ENTER, Key(), value=self._name.encode(errors="replace")))
         # A restarted daemon must also learn that the training has begun.
         if self._begin is not None:
             self._exchange(self._begin)
 
-    def _exchange(self, request: Request) -> Reply:
-        """Sends one request and returns its reply. Notices that come in between are printed."""
+    def _send(self, request: Request) -> None:
         numbers = request.step, request.source, request.step_us, request.timeout_ms
+        of_loop = request.saved_step, request.restarts, request.keeps_going, request.needs_all
         options = struct.pack(
-            "<10Q", request.op, *request.key, *numbers, request.restarts, request.saved_step
+            "<18Q", request.op, *request.key, *numbers, *of_loop, *vars(self.report).values()
         )
         present = struct.pack(f"<Q{len(self.present)}I", len(self.present), *self.present)
         payload = pack_strings(options, self._membership) + present + pack_strings(request.value)
         header = _HEADER.pack(_MAGIC, _VERSION, _REQUEST, len(payload), _VERSION, 0)
         self.socket.sendall(header + payload)
+
+    def _exchange(self, request: Request) -> Reply:
+        """Sends one request and returns its reply. Notices that come in between are printed."""
+        self._send(request)
         while True:
             reader = self._receive()
             kind, key = reader.number(8), Key(*struct.unpack_from("<3Q", reader.string()))
@@ -245,17 +291,20 @@ class DaemonClient:
             self._membership = reader.string()
             self.present = tuple(reader.number(4) for _ in range(reader.number(8)))
             text = reader.string()
-            if kind >= _REFUSED:  # includes _NO_PLACE
+            if kind in (_REFUSED, _NO_PLACE):
                 # The exit code JOB_IS_OVER tells a supervisor not to start this machine again.
                 raise Stop(text.decode(errors="replace"), JOB_IS_OVER if kind == _NO_PLACE else 1)
             if kind == _NOTICE:
                 say(text.decode(errors="replace"))
                 continue
-            self.run_info = text or self.run_info
             count = reader.number(8)
             values = {reader.number(4): reader.string() for _ in range(count)}  # by node rank
-            may_restart = bool(reader.number(8))
-            return Reply(kind == _INTERRUPT, key, self.present, values, may_restart)
+            may_restart, recovery = bool(reader.number(8)), reader.number(8)
+            if kind == _LOST:
+                raise Lost(text.decode(errors="replace"), recovery)
+            self.run_info = text or self.run_info
+            backup = BackupOrder(reader.number(8), reader.number(8))
+            return Reply(kind == _INTERRUPT, key, self.present, values, may_restart, backup)
 
     def _receive(self) -> Reader:
         """Returns the next reply's payload. Raises Stop if the daemon rejects the connection."""
@@ -265,9 +314,6 @@ class DaemonClient:
             return reader
         reader.number(4)  # any other message is a rejection, with a code and a reason
         reason = reader.string().decode(errors="replace")
-        # A daemon that does not know our message type names that type in its reason.
-        if f"the type {_REQUEST}" in reason:
-            reason = "its release is too old for --ddp. Update the daemons"
         raise Stop(f"the daemon at {self._path} refuses this machine: {reason}")
 
     def _read(self, size: int) -> bytearray:

@@ -150,7 +150,12 @@ class DeviceMeshes:
     def _local_members(self, group: ProcessGroup) -> list[int]:
         """The group's global ranks on this machine. Refuses a group that is spread unevenly."""
         agent, ranks = self._rank.agent, dist.get_process_group_ranks(group)
-        counts = collections.Counter(each // agent.local_world_size for each in ranks)
+        if len(set(agent.layout.sizes)) > 1:
+            refuse(
+                "it shards the model, and the machines have different numbers of ranks",
+                "Give all machines the same --nproc-per-node",
+            )
+        counts = collections.Counter(map(agent.layout.node_of, ranks))
         if list(counts.values()) != [len(ranks) // agent.nnodes] * agent.nnodes:
             self._refuse("its data-parallel ranks are not spread evenly over all machines")
         return [each for each in ranks if each in agent.ranks_of(agent.node_rank)]

@@ -130,8 +130,8 @@ class Ending:
             is_outdated=rescues_early,
             script_saves=script_saves,
             script_has_saved=script_saves and has_saved and agent.rank == 0,
-            # All lost machines are back, and wait for a restart. One rank proposes it.
-            may_restart=agent.may_restart and agent.is_lowest and bool(agent.absent_ranks()),
+            # A restart would take in the machines that wait. One rank proposes it.
+            may_restart=agent.may_restart and agent.is_lowest,
         )
         # An exit, a restart or an operator's checkpoint concerns all machines. A periodic rescue
         # write concerns only this one, and under FSDP2 waits until the local ranks' shards are in.
@@ -184,13 +184,15 @@ class Ending:
     def _follow_saves(self, proposals: dict[int, Proposal]) -> None:
         """Notes rank 0's last save. Turns restarts off if each rank saves under its own name.
 
-        A lost machine would then have no file of its own to restart from.
+        A machine that was absent would then have no file of its own to restart from. That does not
+        concern a job that neither keeps going nor grows.
         """
         agent, first = self._agent, proposals[0]
         agent.saved_step = first.saved_step
         names = [x.saved_names for x in proposals.values() if x.saved_step == first.saved_step]
-        has_own_names = any(set(first.saved_names).isdisjoint(each) for each in names)
-        if agent.is_restartable and has_own_names:
+        has_own_names = any(each and set(first.saved_names).isdisjoint(each) for each in names)
+        trains_without_some = agent.plan.keeps_going or agent.plan.nnodes_min > 0
+        if agent.is_restartable and has_own_names and trains_without_some:
             # This tells the daemon to turn a returning machine away.
             agent.begin_training(b"", is_restartable=False)
 
@@ -234,7 +236,7 @@ class Ending:
         step, path = self._controller.writes.saved or Saved(0, "")
         text = f"the job stops after step {step}"
         if plan.sequel == Sequel.RESTART:
-            text = f"all machines are back, so the script ends after step {step} and starts again"
+            text = f"the machines have changed, so the script restarts after step {step}"
         if self._framework_saves() or not plan.write:
             text += f". Its checkpoint is {path}"
         elif (resumed := self._agent.saved_step) < step:

@@ -84,7 +84,7 @@ class Equalizer:
         agent, parameters = self._agent, self.watch.parameters
         checksums = by_shard({k: each.checksum for k, each in votes.items()}, self.shards)
         if any(len(set(each.values())) > 1 for each in checksums):  # all may have loaded one file
-            nodes = sorted({rank // agent.local_world_size for rank in votes})
+            nodes = sorted(set(map(agent.layout.node_of, votes)))
             named = {str(k): each.detach() for k, each in enumerate(parameters)}
             module_sync.average_across_nodes(named, agent, nodes, key, self._replica.is_sharded)
             self._replica.broadcast_within_machine(parameters)
@@ -106,7 +106,10 @@ class Equalizer:
         if agent.rank not in values:
             return False
         of_parameters, of_buffers = zip(*map(json.loads, values.values()))
-        buffers_by_node = of_buffers[:: agent.local_world_size]  # of each machine's local rank 0
+        # Those of each machine's local rank 0.
+        buffers_by_node = [
+            each for k, each in zip(values, of_buffers) if k == agent.layout.first_rank_beside(k)
+        ]
         if len(set(buffers_by_node)) > 1:
             with contextlib.suppress(TransferError):  # a machine has died meanwhile
                 module_sync.copy_across_nodes(buffers, agent, len(buffers_by_node), key)

@@ -56,6 +56,12 @@ class _Rooted(Protocol):
     rootRank: int
 
 
+def _scaled(total: Tensor, factor: float) -> Tensor:
+    """Estimates a sum over all ranks from that of the present ones."""
+    is_exact_type = not (total.is_floating_point() or total.is_complex())
+    return (total.double() * factor).round() if is_exact_type else total * factor
+
+
 def _bytes_of(tensor: Tensor) -> memoryview:
     """The tensor's bytes in host memory. A contiguous tensor on the CPU is not copied."""
     dense = tensor.detach().cpu().resolve_conj().contiguous()
@@ -315,7 +321,11 @@ class WorldGroup(_Base):  # type: ignore[misc]
                 if tensor.is_floating_point() and tensor.element_size() < 4:
                     values = [each.float() for each in values]
                 total = functools.reduce(_REDUCTIONS[op], values)
-                unfilled[: len(total)] = total / self.size() if op == "AVG" else total
+                if op == "AVG":
+                    total = total / len(values)
+                elif op == "SUM" and len(values) < self.size():
+                    total = _scaled(total, self.size() / len(values))
+                unfilled[: len(total)] = total
                 unfilled = unfilled[len(total) :]
         return result
 

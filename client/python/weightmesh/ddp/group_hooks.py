@@ -169,7 +169,7 @@ def _hook_new_groups(rank: Rank) -> None:
         given = by_name(inner, arguments, named)
         backend, agent = given.get("backend") or dist.get_backend(), rank.agent
         ranks = range(agent.world_size) if given.get("ranks") is None else given["ranks"]
-        machines = {int(each) // agent.local_world_size for each in ranks}
+        machines = {agent.layout.node_of(int(each)) for each in ranks}
         if len(machines) < 2:
             # A rank that waits for an average must give up before the shortest such timeout.
             timeout_ms = _backend_timeout_ms(given.get("timeout"), backend)

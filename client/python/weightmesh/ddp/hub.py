@@ -28,15 +28,19 @@ from pathlib import Path
 from typing import Iterator, NamedTuple
 
 from ..launcher.messages import Stop, say
+from .checkpoint_backup import CheckpointBackup
 from .daemon_client import DaemonClient, Op, Poll, Reader, Reply, Request, pack_strings
 from .inner_launch import Handover, Workers
+from .layout import Layout
 from .plan import Plan
 from .stragglers import Stragglers
 
 FOLDER_VARIABLE = "WEIGHTMESH_DDP_FOLDER"  # names the folder that the agent shares with its ranks
-# Empty files in that folder, which serve as flags.
+# Files in that folder, which serve as flags.
 SIGNAL_MARK = "signal"  # the agent has got a signal
-SAVE_MARK = "save"  # the agent is ending a healthy script, which must save its model first
+# The agent is ending a healthy script, which must save its model first. The file has the node ranks
+# that are left, as JSON.
+SAVE_MARK = "save"
 _SOCKET = "hub"
 # A rank makes these requests without the others.
 _OF_ONE_RANK = Op.BEGIN, Op.PEEK, Op.FINISH
@@ -49,15 +53,19 @@ class NodeInfo(NamedTuple):
 
     plan: Plan
     node_rank: int
-    nnodes: int
-    local_world_size: int
+    layout: Layout
     generation: int  # a random number that identifies this start of the job
     run_info: bytes  # the run's settings if this machine joins a running job; otherwise empty
     collective_count: int  # the all-gathers that the agents have made before the script started
 
+    @property
+    def ranks(self) -> range:
+        """The global ranks of this machine."""
+        return self.layout.ranks_of(self.node_rank)
+
 
 class Restart(Exception):
-    """The agent ends its ranks, and starts them again when all machines are there."""
+    """The agent ends its ranks, and starts them again when enough machines are there."""
 
 
 @contextlib.contextmanager
@@ -88,21 +96,23 @@ class Hub:
     Every rank number in this class is a local rank.
     """
 
-    def __init__(self, folder: str, daemon: DaemonClient, node: NodeInfo) -> None:
-        self._folder, self._daemon, self._node = folder, daemon, node
+    def __init__(
+        self, folder: str, daemon: DaemonClient, node: NodeInfo, backup: CheckpointBackup
+    ) -> None:
+        self._folder, self._daemon, self._node, self._backup = folder, daemon, node, backup
         self._has_checked_sizes = False
         self._listener = socket.socket(socket.AF_UNIX)
         with _address_in(folder) as address:
             self._listener.bind(address)
-        self._listener.listen(node.local_world_size)
+        self._listener.listen(len(node.ranks))
         self._connections: dict[int, Connection] = {}
         self._requests: dict[int, Request] = {}  # by rank: those that await their replies
         # By rank: the time of its last request, or 0 before the first. Entries are never removed,
         # so the keys are the ranks that have ever connected.
         self._requested_at: dict[int, float] = {}
         # Tells the user about a rank that keeps the others waiting.
-        self._stragglers = Stragglers(node.node_rank * node.local_world_size, say)
-        # The agent builds its FINISH from this request if the ranks have sent none.
+        self._stragglers = Stragglers(node.ranks[0], say)
+        # The agent builds its FINISH from this request.
         self.last_forwarded: Request | None = None
 
     @property
@@ -123,7 +133,7 @@ class Hub:
         self._expire_requests()
         if not self._requests:
             return
-        still_working = set(range(self._node.local_world_size)).difference(ended, self._requests)
+        still_working = set(range(len(self._node.ranks))).difference(ended, self._requests)
         if not still_working:
             self._decide()
             return
@@ -182,10 +192,12 @@ class Hub:
         Raises Restart if a machine has left before the first step.
         """
         self.last_forwarded = request
+        self._backup.on_request(request.saved_step)
         reply = self._daemon.request(request)
+        self._backup.on_order(reply.backup)
         # The training has not begun here, and this machine is not joining a running job.
         is_starting = not (self._daemon.has_begun or self._node.run_info)
-        has_lost_machine = max(len(reply.present), len(reply.values)) < self._node.nnodes
+        has_lost_machine = max(len(reply.present), len(reply.values)) < self._node.layout.nnodes
         if is_starting and has_lost_machine:
             raise Restart  # the job would lack that machine for good
         # The first all-gather that carries data shows how many ranks each machine has.
@@ -194,22 +206,22 @@ class Hub:
         return reply
 
     def _check_sizes(self, reply: Reply) -> None:
-        """Raises Stop if another machine has a different number of ranks.
+        """Raises Stop if another machine has a different number of ranks than assumed.
 
-        The daemons cannot check that if the command has started the ranks by itself.
+        The agents cannot know that number if the command starts the ranks by itself.
         """
         self._has_checked_sizes = True
-        own = self._node.local_world_size
         for node_rank, value in reply.values.items():
             # A machine's value has one string for each of its ranks.
             reader, size = Reader(value), 0
             while reader.tell() < len(value):
                 reader.string()
                 size += 1
-            if size not in (0, own):  # a machine whose ranks have no data sends no strings
+            assumed = self._node.layout.sizes[node_rank]
+            if size not in (0, assumed):  # a machine whose ranks have no data sends no strings
                 raise Stop(
-                    f"the number of ranks is {own} on this machine, and {size} on node rank "
-                    f"{node_rank}. Start equally many on all machines"
+                    f"the command starts {size} ranks on node rank {node_rank}, instead of "
+                    f"{assumed}. Give each machine's --nproc-per-node to `weightmesh run`, too"
                 )
 
     def _reply(self, ranks: list[int], reply: Reply) -> None:
@@ -244,7 +256,7 @@ class Hub:
         ranks = sorted(self._requests)
         averaging = self._requesting(Op.AVERAGE)
         first = self._requests[ranks[0]]
-        all_live = len(ranks) == self._node.local_world_size
+        all_live = len(ranks) == len(self._node.ranks)
         if averaging and all_live:
             self._stragglers.on_average()
             interrupt = Reply(is_interrupt=True, key=self._requests[averaging[0]].key)

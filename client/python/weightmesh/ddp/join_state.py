@@ -23,6 +23,7 @@ from .._state.objects import CodeRestorer, Split
 from .agent_client import AgentClient
 from .collectives import Recording
 from .errors import refuse, refuse_other_release
+from .layout import Layout
 from .loops import Loop, Position
 from .matching import FORMAT
 from .replica import RunConfig
@@ -47,13 +48,16 @@ def _convert(
     }
 
 
-def write_run_info(config: RunConfig, recording: Recording, start: StartInfo) -> bytes:
+def write_run_info(
+    config: RunConfig, recording: Recording, start: StartInfo, layout: Layout
+) -> bytes:
     """Returns the run info as a JSON list.
 
     The late machine's agent, which starts its ranks, reads the last entry. The ranks read the rest.
     """
     as_text = _convert(recording, lambda value: base64.b64encode(value).decode())
-    return json.dumps([FORMAT, config, as_text, {"job": start.job, "start": start.start}]).encode()
+    for_agent = {"job": start.job, "start": start.start, "sizes": layout.sizes}
+    return json.dumps([FORMAT, config, as_text, for_agent]).encode()
 
 
 def read_run_info(data: bytes) -> tuple[RunConfig, Recording]:

@@ -134,7 +134,7 @@ def average_across_nodes(
         # A transfer does not wait long for its members, so all begin the next one together.
         reply = agent.request(Op.ALL_GATHER, key.for_tree_level(level), outcome)
         done = list(agent.values_by_rank(reply).values()).count(b"done")
-        if done < len(nodes) * agent.local_world_size:
+        if done < sum(agent.layout.sizes[each] for each in nodes):
             return
     # The first machine now has the whole sum, and sends the mean to all others.
     if own == 0:

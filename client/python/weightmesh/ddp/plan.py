@@ -11,6 +11,7 @@ import argparse
 import contextlib
 import json
 import re
+import shlex
 import sys
 from pathlib import Path
 from typing import Callable, NamedTuple, Sequence
@@ -21,6 +22,10 @@ _BY_DEVICES = "auto", "gpu", "cpu"  # torchrun's words for one rank on each devi
 # A script that contains one of these was probably written for torchrun.
 _DDP_WORDS = re.compile(rb"DistributedDataParallel|init_process_group|Accelerator\(|Trainer\(")
 _OTHER_FLAGS = "torchrun's other flags work too, such as --master-addr and --rdzv-endpoint."
+_OPTIONS = (
+    *("nproc_per_node", "node_rank", "steps", "resume_arguments"),
+    *("keep_going", "exact_collectives", "socket"),
+)
 FLAG_ADVICE = "A torchrun script runs unchanged with `weightmesh run --ddp`"
 
 
@@ -30,7 +35,11 @@ class Plan(NamedTuple):
     nproc_per_node: str  # a number, one of _BY_DEVICES, or empty for the first machine's
     node_rank: int | None  # None takes any free one
     steps: int  # of the run; 0: unknown
-    is_exact: bool  # a collective without some rank is an error
+    is_exact: bool  # no collective is estimated
+    keeps_going: bool = False  # the others train on without a lost machine
+    nnodes_min: int = 0  # the MIN of --nnodes; 0: as on the other machines
+    restarts: bool = False  # the job restarts when a machine comes or goes
+    resume_arguments: str = ""  # added to the command when it has a checkpoint to resume from
 
     def agent(self, command: Sequence[str]) -> list[str]:
         """Returns the command line of the agent that runs `command`."""
@@ -45,6 +54,10 @@ class Plan(NamedTuple):
             words += ["--steps", str(self.steps)]
         if self.is_exact:
             words.append("--exact-collectives")
+        if self.keeps_going:
+            words.append("--keep-going")
+        if self.resume_arguments:
+            words.append(f"--resume-arguments={self.resume_arguments}")
         return words
 
 
@@ -59,7 +72,7 @@ def add_options(
         "--nproc_per_node",
         type=lambda text: text if text in _BY_DEVICES else str(number_up_to(_RANKS_MAX, 1)(text)),
         metavar="N",
-        help="ranks on each machine, or gpu for one on each GPU [1, or as on the first machine]",
+        help="ranks on this machine, or gpu for one on each GPU [1, or as on the first machine]",
     )
     add(
         "--node-rank",
@@ -75,9 +88,19 @@ def add_options(
         help="the run's length, so that a short run syncs often enough [from the framework]",
     )
     add(
+        "--resume-arguments",
+        metavar="TEXT",
+        help="add these to the command when it has a checkpoint to resume from; write it with =",
+    )
+    add(
+        "--keep-going",
+        action="store_true",
+        help="train on without a lost machine; nobody reads its data, and results are estimates",
+    )
+    add(
         "--exact-collectives",
         action="store_true",
-        help="never estimate a collective: fail without some rank, and gather all metrics",
+        help="never estimate a collective: gather all metrics, and fail even with --keep-going",
     )
     add(
         "--socket",
@@ -89,7 +112,7 @@ def add_options(
 def read_plan(options: argparse.Namespace) -> Plan | None:
     """Returns None without --ddp. Raises ValueError if an option needs --ddp or contradicts it."""
     if not options.ddp:
-        for name in "nproc_per_node", "node_rank", "steps", "exact_collectives", "socket":
+        for name in _OPTIONS:
             if (value := getattr(options, name)) is not None and value is not False:
                 raise ValueError(f"--{name.replace('_', '-')} is for a torchrun script: add --ddp")
         return None
@@ -99,8 +122,20 @@ def read_plan(options: argparse.Namespace) -> Plan | None:
         raise ValueError("under --ddp the script decides whether it resumes: omit --start-over")
     if (options.replicas or 0) > MACHINES_MAX:
         raise ValueError(f"--ddp takes at most {MACHINES_MAX} machines: lower --nnodes")
-    ranks = options.nproc_per_node or ""
-    return Plan(ranks, options.node_rank, options.steps or 0, options.exact_collectives)
+    try:
+        shlex.split(options.resume_arguments or "")
+    except ValueError as error:
+        raise ValueError(f"--resume-arguments is no list of shell words: {error}") from None
+    return Plan(
+        options.nproc_per_node or "",
+        options.node_rank,
+        options.steps or 0,
+        options.exact_collectives,
+        options.keep_going,
+        options.replicas_least,
+        options.max_restarts > 0,
+        options.resume_arguments or "",
+    )
 
 
 def looks_like_ddp(command: Sequence[str]) -> bool:

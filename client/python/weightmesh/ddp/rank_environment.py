@@ -27,16 +27,15 @@ def rank_environment(
     local_rank: int, node: NodeInfo, agent: AgentInfo, given: Mapping[str, str]
 ) -> dict[str, str]:
     """The user's variables in `given` override the defaults, but not the variables of the job."""
-    rank = node.node_rank * node.local_world_size + local_rank
-    size = node.nnodes * node.local_world_size
-    digits = len(str(node.nnodes - 1))
+    rank, size, nnodes = node.ranks[local_rank], node.layout.world_size, node.layout.nnodes
+    digits = len(str(nnodes - 1))
     of_job = {
         **dict.fromkeys(["RANK", "ROLE_RANK"], rank),
         **dict.fromkeys(["WORLD_SIZE", "ROLE_WORLD_SIZE"], size),
         "LOCAL_RANK": local_rank,
-        "LOCAL_WORLD_SIZE": node.local_world_size,
+        "LOCAL_WORLD_SIZE": len(node.ranks),
         "GROUP_RANK": node.node_rank,
-        "GROUP_WORLD_SIZE": node.nnodes,
+        "GROUP_WORLD_SIZE": nnodes,
         "ROLE_NAME": "default",
         "MASTER_ADDR": LOOPBACK,
         "MASTER_PORT": agent.master_port,
@@ -50,7 +49,7 @@ def rank_environment(
         FOLDER_VARIABLE: agent.folder,
     }
     defaults: dict[str, object] = {"PYTHONUNBUFFERED": 1, "TORCHELASTIC_MAX_RESTARTS": 0}
-    if node.local_world_size > 1:
+    if len(node.ranks) > 1:
         # With that folder, a message that all local ranks would print appears only once.
         defaults.update({"OMP_NUM_THREADS": 1, _once.VARIABLE: agent.folder})
     return {name: str(value) for name, value in {**defaults, **given, **of_job}.items()}

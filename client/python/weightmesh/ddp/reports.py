@@ -6,7 +6,7 @@ such events here. To keep the log short, each line of the script is named only o
 if it takes a large share of the training time.
 
 An *average* gives all machines the same weights before an evaluation or a save. A result is an
-*estimate* if another rank's value stands in for that of a lost machine. `on_training_start` comes
+*estimate* if --keep-going lets it do without a lost machine's value. `on_training_start` comes
 before the first step, `on_exit` at the end of the script, and the other methods at any time.
 """
 
@@ -70,8 +70,8 @@ class Reports:
         self._estimates[place] += 1
         if self._estimates[place] == 1:
             log(
-                f"{place} is an estimate without {name_ranks(absent)}: a copy of another rank's "
-                "value stands in, so gathered results repeat a shard. --exact-collectives makes "
+                f"{place} is an estimate without {name_ranks(absent)}: a sum is scaled up from the "
+                "other ranks, and a gather repeats one rank's value. --exact-collectives makes "
                 "this an error"
             )
 

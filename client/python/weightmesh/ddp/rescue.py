@@ -1,9 +1,10 @@
 """Rescue: writes the model's state_dict to `weightmesh-model.pt` when the script cannot save it.
 
-Under `weightmesh run --ddp` the training outlives a lost machine, but most scripts save only on
-rank 0. So that no training is lost, this file is written:
+Under `weightmesh run --ddp` a machine may be lost long after the script's last checkpoint, and most
+scripts save only on rank 0. So that no training is lost, this file is written:
 
-- periodically and at the end, while rank 0 is lost;
+- when a loss ends the script, unless it restarts from a checkpoint at once;
+- with --keep-going, periodically and at the end, while rank 0 is lost;
 - when an operator asks for a checkpoint or stops the job;
 - before an error ends the script.
 
@@ -19,15 +20,14 @@ All ranks first call `watch` with the model. Then each occasion has its own call
   `prepare_in_background`. Under FSDP2 the first request sets `wants_shards`. The local ranks
   exchange that flag at the start of the next step, and all answer with `offer_shards`.
 - For an operator, all ranks call `help_writer`, and then the writer alone calls `write`.
-- All ranks call `save_before_error`, `stand_in_for_rank_0` at the end of the training, and
-  `outlast_rank_0` at the exit. These three find out the rank's role themselves.
+- All ranks call `save_before_error`, `save_if_told`, `stand_in_for_rank_0` at the end of the
+  training, and `outlast_rank_0` at the exit. These find out the rank's role themselves.
 """
 
 from __future__ import annotations
 
 import contextlib
 import functools
-import json
 import os
 import pickle
 from pathlib import Path
@@ -68,6 +68,7 @@ class Rescue:
         self._trained: dict[str, torch.Tensor] = {}  # the parameters that are checked for NaN
         self._step_offset = 0  # the job's step, minus the steps that this process has counted
         self._final_step: int | None = None  # of the last write at the end of the training
+        self._was_told = False  # `save_if_told` has done its part
 
     def watch(
         self, model: torch.nn.Module | None, step_offset: int = 0, is_sharded: bool = False
@@ -124,7 +125,7 @@ class Rescue:
     def stand_in_for_rank_0(self) -> None:
         """Writes the final model at the end of the training, unless rank 0 is there to do that."""
         # The machine of rank 0 leaves the save to the script. Each step is written only once.
-        if self._agent.node_rank == 0 or self._step() == self._final_step:
+        if self._agent.node_rank == 0 or self._step() == self._final_step or self._was_told:
             return
         # This machine is the lowest present one only if that of rank 0 is lost.
         if self._is_writer():
@@ -136,18 +137,15 @@ class Rescue:
             self.help_writer()
 
     def outlast_rank_0(self) -> None:
-        """At the exit, waits until rank 0's machine has ended. Writes the model if it has died."""
+        """At the exit, keeps the model in memory until rank 0's machine has ended.
+
+        If that dies first, the agent ends this wait, and tells the ranks to save.
+        """
         agent = self._agent
         if agent.local_rank == 0:
-            # The exit barrier. Its reply updates `agent.present_nodes`.
-            agent.send(agent.make_request(Op.FINISH))
-        # Only local rank 0 has learnt who is present, and the other shards must know it too.
-        if self._is_sharded:
-            # LOCAL_STEP is an all-gather among the ranks of this machine.
-            reply = agent.request(Op.LOCAL_STEP, value=json.dumps(agent.present_nodes).encode())
-            if values := agent.values_by_rank(reply):
-                agent.present_nodes = tuple(json.loads(values[min(values)]))
-        self.stand_in_for_rank_0()
+            agent.send(agent.make_request(Op.FINISH))  # the exit barrier
+        if self._is_sharded:  # the writer needs the other shards, too
+            agent.request(Op.LOCAL_STEP)
 
     def save_before_error(self) -> None:
         """Writes the file, unless the model has not been trained at all."""
@@ -156,6 +154,13 @@ class Rescue:
         self.help_writer()
         if self._is_writer() and (saved := self._write_or_log_error()):
             say(f"the model's state_dict of step {saved.step} is in {saved.path}")
+
+    def save_if_told(self) -> None:
+        """Saves if the agent is ending this healthy script, which may never reach its own save."""
+        if not self._was_told and self._agent.must_save():
+            self._was_told = True
+            if self._step() != self._final_step:
+                self.save_before_error()
 
     def write(self) -> Saved:
         """Writes the file now.

@@ -59,8 +59,8 @@ class _JobResumeMarker(ResumeMarker):
         def find_here() -> str | None:
             if (path := ResumeMarker.find(self, after_step)) is not None:
                 say(
-                    f"the job was stopped, and resumes from {without_url_secrets(path)}. To start "
-                    f"over instead, remove {self._file}"
+                    f"the job has not finished, and resumes from {without_url_secrets(path)}. To "
+                    f"start over instead, remove {self._file}"
                 )
             # A relative path also fits machines whose output folders are elsewhere.
             return path if path is None or "://" in path else os.path.relpath(path, self._folder)
@@ -75,8 +75,11 @@ class _JobResumeMarker(ResumeMarker):
         return self._rank.world().on_first(lambda: own) if self._has_found else []
 
     def note_checkpoint(self, step: int, path: str) -> None:
-        if self._rank.agent.is_lowest:
-            super().note_checkpoint(step, path)
+        """In a job that may restart at any time, each checkpoint is one to resume from."""
+        agent = self._rank.agent
+        if agent.is_lowest:
+            with replaced(self, is_active=self.is_active or agent.plan.restarts):
+                super().note_checkpoint(step, path)
 
 
 def install_in_transformers(rank: Rank, module: ModuleType) -> None:
@@ -117,6 +120,8 @@ def install_in_transformers(rank: Rank, module: ModuleType) -> None:
     def save(inner: Function, trainer: Any, *arguments: object, **named: object) -> None:
         """Notes each complete checkpoint, so that the marker can follow to a newer one."""
         inner(trainer, *arguments, **named)
+        if best := trainer.state.best_model_checkpoint:  # the next rank 0 loads it at the end
+            rank.files.attach(best)
         step, marker = trainer.state.global_step, getattr(trainer, RESUME_MARKER, None)
         # Only a rank that writes notes it, and a checkpoint without the optimizer is no use.
         if (
@@ -177,6 +182,8 @@ def install_in_lightning(rank: Rank, module: ModuleType) -> None:
     @around(module.Trainer, "save_checkpoint")
     def save(inner: Function, trainer: pl.Trainer, *arguments: object, **named: object) -> None:
         inner(trainer, *arguments, **named)
+        for callback in trainer.checkpoint_callbacks:  # the next rank 0 may need the best model
+            rank.files.attach(getattr(callback, "best_model_path", ""))
         given = by_name(inner, (trainer, *arguments), named)
         marker = getattr(trainer, RESUME_MARKER, None)
         # Rank 0 writes the checkpoint. During a stop another rank may have stood in for it.

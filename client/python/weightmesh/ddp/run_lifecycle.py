@@ -33,7 +33,6 @@ from .agent_client import AgentClient
 from .collectives import Collectives
 from .daemon_client import Op
 from .errors import Refusal, refuse
-from .hub import SAVE_MARK
 from .loops import Loop, Position
 from .models import Models
 from .replica import Replica, RunConfig
@@ -100,7 +99,9 @@ class RunLifecycle:
 
         def make_replica(run_id: str, nnodes: int) -> Replica:
             offset = start.step - self._passes.step
-            is_joinable = loop.is_joinable and is_first_run and self._models.are_joinable()
+            # A machine can join only if the others have trained on without it.
+            is_joinable = agent.plan.keeps_going and is_first_run and loop.is_joinable
+            is_joinable = is_joinable and self._models.are_joinable()
             config = RunConfig(run_id, nnodes, offset, start.length, is_joinable)
             return Replica(self._models, config, group, start.step, self._is_awaited, start.course)
 
@@ -108,9 +109,10 @@ class RunLifecycle:
         run = self._open_run(self.starter.found_run(start.point, make_replica), loop)
         config, info = run.replica.config, b""
         if config.is_joinable:  # the daemon hands this info to each late machine
-            info = join_state.write_run_info(config, self.collectives.recording, self._files.info)
+            recording, files = self.collectives.recording, self._files
+            info = join_state.write_run_info(config, recording, files.info, agent.layout)
         # A lost machine returns by a restart of all only if it cannot simply join.
-        self._begin_training(info, is_restartable=start.may_restart and not config.is_joinable)
+        self._begin_training(info, start.may_restart and not config.is_joinable, loop)
         return run
 
     def join(self, loop: Loop, group: ProcessGroup | None) -> Position:
@@ -127,7 +129,7 @@ class RunLifecycle:
             data = next(filter(None, agent.values_by_rank(reply).values()))
             position = join_state.read_position(data, agent, loop)
             self._passes.step = reply.key.step
-            self._begin_training(agent.run_info, is_restartable=False)
+            self._begin_training(agent.run_info, is_restartable=False, loop=loop)
         step = config.step_offset + self._passes.step
         log(f"this machine trains as node rank {agent.node_rank}, from step {step} on")
         return position
@@ -146,9 +148,7 @@ class RunLifecycle:
                 self._rescue.save_before_error()
                 # The agent ends all ranks when the first one fails, so wait for the write.
                 self._agent.request(Op.LOCAL_BARRIER)
-            elif os.path.exists(os.path.join(self._agent.folder, SAVE_MARK)):
-                # The agent is ending this healthy script, which may never reach its own save.
-                self._rescue.save_before_error()
+            self._rescue.save_if_told()
             self._rescue.stand_in_for_rank_0()  # writes the model only if rank 0 is lost
             self.run.ending.at_run_end()
             self._leave_run()
@@ -186,8 +186,8 @@ class RunLifecycle:
             self._last_course = self.run.replica.course()
         return self._last_course
 
-    def _begin_training(self, run_info: bytes, is_restartable: bool) -> None:
-        self._agent.begin_training(run_info, is_restartable)
+    def _begin_training(self, run_info: bytes, is_restartable: bool, loop: Loop) -> None:
+        self._agent.begin_training(run_info, is_restartable, needs_all=loop.is_framework)
         self.collectives.stop_recording()
         self._reports.on_training_start()
         atexit.unregister(self._at_exit)
@@ -220,7 +220,7 @@ class RunLifecycle:
         """
         if not self._thread.is_in_this_process():
             return
-        self._files.flush()
+        self._files.end_step()
         self._thread.set_to_current()
         try:
             self.end()
@@ -233,6 +233,8 @@ class RunLifecycle:
             say(str(error))
             sys.stdout.flush()
             os._exit(1)
+        with self._passes.internal():
+            self._rescue.save_if_told()  # a machine may be lost after the run, too
 
     def _save_before_error(self) -> None:
         """Averages if that is still possible, and writes the model to the rescue file."""

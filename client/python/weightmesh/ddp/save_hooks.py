@@ -1,4 +1,4 @@
-"""Replaces torch.save and the functions of safetensors under `weightmesh run --ddp`.
+"""Replaces torch.save, torch.load and the functions of safetensors under `weightmesh run --ddp`.
 
 The machines have different weights between their background syncs. So before a script writes its
 model, they must average them, or the file would hold only one machine's latest training. Afterwards
@@ -40,6 +40,7 @@ _FILES_OF_A_MODEL_MAX = 16
 def install(rank: Rank) -> None:
     @around(torch, "save")
     def save(inner: Function, obj: object, f: object, *rest: object, **named: object) -> None:
+        rank.files.before_write(f)
         holds_model = before_save(rank, obj)
         with contextlib.ExitStack() as stack:
             if holds_model and isinstance(f, (str, os.PathLike)) and rank.agent.nnodes > 1:
@@ -47,6 +48,11 @@ def install(rank: Rank) -> None:
                     stack.enter_context(_only_writer(Path(f)))
             inner(obj, f, *rest, **named)
         after_save(rank, obj, f)
+
+    @around(torch, "load")
+    def load(inner: Function, f: object, *rest: object, **named: object) -> object:
+        rank.files.on_load(f)
+        return inner(f, *rest, **named)
 
 
 def install_in_safetensors(rank: Rank, module: ModuleType) -> None:

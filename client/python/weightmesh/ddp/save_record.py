@@ -15,6 +15,7 @@ import contextlib
 import dataclasses
 import itertools
 import os
+import re
 import secrets
 import shutil
 from pathlib import Path
@@ -36,9 +37,14 @@ class ScriptSave(NamedTuple):
     start: int  # counts the starts of the job, because a restart may go back to an earlier step
     step: int
     has_optimizer: bool
-    files: list[str]  # the model comes first; a file may have been renamed or removed since
+    # Paths, or URLs in a bucket. The model comes first. A file may have been removed since.
+    files: list[str]
     # Without this, a resumed pretraining would get the sync settings of a fine-tuning.
     course: Course | None = None
+
+    def exists(self) -> bool:
+        """Whether this disk has some of its files. Those in a bucket are taken to exist."""
+        return not self.files or any("://" in each or stamp_of(each) for each in self.files)
 
 
 @dataclasses.dataclass
@@ -46,7 +52,8 @@ class SaveRecord:
     """The content of the file."""
 
     job: int = 0  # a random number, drawn by the first start and handed on to later ones
-    is_finished: bool = False  # the script has ended with 0, so the next start is likely a new job
+    # The script has ended with 0, or has begun anew. So no start has to read these saves.
+    is_finished: bool = False
     saves: list[ScriptSave] = dataclasses.field(default_factory=list)  # the oldest first
     # The stamps of files that have come from another machine.
     received: dict[str, list[int]] = dataclasses.field(default_factory=dict)
@@ -95,6 +102,20 @@ class SaveRecord:
         """
         return max(reversed(self.saves), key=lambda each: each.has_optimizer, default=None)
 
+    def worth_keeping(self) -> list[ScriptSave]:
+        """The last checkpoint, and the newest save of each other name, such as best.pt.
+
+        Names that differ only in their numbers count as one. The oldest save comes first.
+        """
+        last, kept = self.last_checkpoint(), []
+        names: set[str] = set()
+        for save in filter(None, [last, *reversed(self.saves)]):
+            own = {re.sub(r"\d+", "", each) for each in save.files if stamp_of(each)}
+            if save == last or not own <= names:
+                kept.append(save)
+            names |= own
+        return [each for each in self.saves if each in kept]
+
     def find(self, file: str) -> ScriptSave | None:
         """The last save that has written the file."""
         return next((each for each in reversed(self.saves) if file in each.files), None)
@@ -108,7 +129,7 @@ class StartInfo(NamedTuple):
     job: int = 0
     start: int = 0
     restart_count: int = 0
-    expected_step: int = 0  # from which the script should resume, after a restart that we caused
+    expected_step: int = 0  # from which the script must resume, after a restart
     uncopied: list[str] = []  # recorded files of this machine that another one lacks
 
 
@@ -119,6 +140,8 @@ START_INFO, RESTART_REQUEST = "start", "restart"
 
 def recorded_name(path: str, folder: str) -> str:
     """The path relative to the working `folder` if it lies inside, and else the absolute one."""
+    if "://" in path:
+        return path
     relative = os.path.relpath(path, folder)
     return os.path.abspath(path) if relative.split(os.sep)[0] == os.pardir else relative
 
@@ -132,8 +155,22 @@ def stamp_of(path: str) -> list[int]:
     return []
 
 
-def keep_files(names: Iterable[str], record_path: str, folder: str, copies: bool = False) -> Path:
-    """Moves or copies files into a new numbered folder in KEPT_FOLDER, and returns that folder.
+def describe(name: str) -> list[int] | str:
+    """The stamp of a file, or the target of a link. Equal ones need no copy."""
+    if not os.path.islink(name):
+        return stamp_of(name)
+    return os.path.relpath(os.path.realpath(name), os.path.realpath(os.path.dirname(name)))
+
+
+def make_link(name: str, target: str) -> None:
+    """Atomically makes `name` a symbolic link to `target`."""
+    draft = Path(f"{name}.{secrets.token_hex(6)}")
+    draft.symlink_to(target)
+    draft.replace(name)
+
+
+def keep_files(names: Iterable[str], record_path: str, folder: str) -> Path:
+    """Moves files into a new numbered folder in KEPT_FOLDER, and returns that folder.
 
     There they are safe from being overwritten, and the script cannot take them for checkpoints.
     """
@@ -145,9 +182,5 @@ def keep_files(names: Iterable[str], record_path: str, folder: str, copies: bool
         target = kept / name.lstrip(os.sep)
         target.parent.mkdir(parents=True, exist_ok=True)
         with contextlib.suppress(FileNotFoundError):  # a machine with the same disk was faster
-            source = os.path.join(folder, name)
-            if copies:
-                shutil.copy2(source, target)
-            else:
-                shutil.move(source, target)
+            shutil.move(os.path.join(folder, name), target)
     return kept

@@ -29,7 +29,7 @@ from typing import Any, Callable, NoReturn
 
 from .._folder import read_json, write_json
 from .._secrets import without_url_secrets
-from ..launcher.messages import say
+from ..launcher.messages import JOB_IS_OVER, say
 from .save_record import (
     RESTART_REQUEST,
     START_INFO,
@@ -37,10 +37,10 @@ from .save_record import (
     SaveRecord,
     ScriptSave,
     StartInfo,
-    keep_files,
     recorded_name,
     stamp_of,
 )
+from .step_note import read_note, write_note
 
 _MOVES = "os.rename", "os.link", "os.symlink", "shutil.copyfile"  # events with (source, target)
 _EVENTS = frozenset(["open", "os.mkdir", *_MOVES])
@@ -52,6 +52,19 @@ def _add_moved_paths(paths: dict[str, None], source: str, target: str) -> None:
     """For each of the `paths` at or below `source`, adds the matching path under `target`."""
     moved = [each for each in paths if f"{each}{os.sep}".startswith(source + os.sep)]
     paths.update(dict.fromkeys(target + each[len(source) :] for each in moved))
+
+
+def _locate(target: object) -> tuple[str, Any]:
+    """The absolute path or the URL of a path or an open file, and for a URL its fsspec file system.
+
+    The name is empty for a buffer in memory.
+    """
+    path = target if isinstance(target, (str, os.PathLike)) else getattr(target, "name", None)
+    if isinstance(path, (str, os.PathLike)):
+        return os.path.abspath(path), None
+    if hasattr(target, "fs") and hasattr(target, "full_name"):
+        return without_url_secrets(str(target.full_name)), target.fs
+    return "", None
 
 
 class ScriptFiles:
@@ -73,12 +86,13 @@ class ScriptFiles:
         self.resumed_step = 0
         self.resumed_course: Course | None = None
         self.last: ScriptSave | None = None  # this rank's last checkpoint
-        self._url = ""  # of its last one in a bucket
+        self._store: Any = None  # the file system of its last one in a bucket
 
         # The rest describes what the script has written in this step, and `end_step` clears it.
         # The dictionaries serve as ordered sets of absolute paths.
         self._model_paths: dict[str, None] = {}  # files with the model or the optimizer
         self._written_paths: dict[str, None] = {}  # any files and new folders
+        self._attached: dict[str, None] = {}  # URLs, and older files that the checkpoint needs
         # The sizes of saves into memory. A file of such a size is taken to hold the model.
         self._buffer_sizes: set[int] = set()
         self._open_save: ScriptSave | None = None  # None until the model has been saved
@@ -92,14 +106,12 @@ class ScriptFiles:
         """The script has written its model or its optimizer to that path, file or buffer."""
         if self._read_step is None or self._pid != os.getpid():
             return
-        path = target if isinstance(target, (str, os.PathLike)) else getattr(target, "name", None)
-        is_remote = False
+        name, store = _locate(target)
         with self._lock:
-            if isinstance(path, (str, os.PathLike)):
-                self._model_paths[os.path.abspath(path)] = None
-            elif hasattr(target, "fs"):  # of fsspec; all machines can read it there
-                self._url = without_url_secrets(str(getattr(target, "full_name", "a store")))
-                is_remote = True
+            if store is not None:  # all machines can read it there
+                self._attached[name], self._store = None, store
+            elif name:
+                self._model_paths[name] = None
             elif hasattr(target, "tell"):
                 with contextlib.suppress(OSError):
                     self._buffer_sizes.add(target.tell())
@@ -110,28 +122,81 @@ class ScriptFiles:
             self._open_save = ScriptSave(
                 self.info.start, self._read_step(), has_optimizer, [], self._read_course()
             )
-            self.flush(force=is_remote)  # a save in a bucket changes no list of local files
+            self.flush()
 
-    def on_load(self, path: str) -> None:
+    def attach(self, path: str) -> None:
+        """The checkpoint of this step needs an older file or folder, such as the best model."""
+        paths = sorted(glob.glob(f"{glob.escape(path)}/*")) if os.path.isdir(path) else [path]
+        with self._lock:
+            self._attached.update(dict.fromkeys(map(os.path.abspath, filter(stamp_of, paths))))
+            self.flush()
+
+    def on_load(self, source: object) -> None:
+        """The script loads tensors from that path or file, which may be a checkpoint."""
+        name, store = _locate(source)
+        if self._read_step is None and name:
+            self._on_read(name)
+            self._note_resume(*(read_note(name, store) or (0, None)))
+
+    def _on_read(self, path: str) -> None:
         """The script reads a file. Before the first step, that shows from which save it resumes."""
         name = recorded_name(path, self.info.folder)
-        if self._read_step is None and (save := self._record.find(name)) is not None:
+        if (save := self._record.find(name)) is not None:
             if name in self.info.uncopied:  # another machine lacks it, and would fail to resume
                 self.restart(needed=name)
-            if save.step >= self.resumed_step:
-                self.resumed_step, self.resumed_course = save.step, save.course
+            self._note_resume(save.step, save.course)
+
+    def _note_resume(self, step: int, course: Course | None) -> None:
+        if step and step >= self.resumed_step:
+            self.resumed_step, self.resumed_course = step, course
+
+    def before_write(self, target: object) -> None:
+        """Keeps a restarted script from saving its fresh model over the trained one."""
+        if self._read_step is not None or self.resumed_step or not self.info.expected_step:
+            return
+        name, last = _locate(target)[0], self._record.last_checkpoint()
+        if name and last and recorded_name(name, self.info.folder) in last.files:
+            self._end_without_resume()
+
+    def check_resume(self, has_resumed: bool) -> None:
+        """Ends a restarted script that has not resumed, before it overwrites its checkpoint."""
+        if has_resumed:
+            return
+        if self.info.expected_step:
+            self._end_without_resume()
+        if self._keeps_record and self._record.saves:  # those are of an earlier job
+            self._record.is_finished = True
+            self._record.write(self.info.record_path)
+
+    def _end_without_resume(self) -> NoReturn:
+        if self._keeps_record:
+            say(
+                f"the script has not resumed from its checkpoint of step {self.info.expected_step} "
+                "and would overwrite it, so the job ends. Start it again with the script's option "
+                "to resume, as in --resume-arguments=--resume. To start over, remove the checkpoint"
+            )
+        raise SystemExit(JOB_IS_OVER)  # a restart would do the same
 
     def end_step(self) -> bool:
         """Closes this step's save. Returns whether the script has written a checkpoint in it."""
         with self._lock:
             self.flush()
             save, self._open_save = self._open_save, None
+            if save is not None and self._keeps_record:
+                self._write_note(save)
             self._model_paths, self._written_paths, self._buffer_sizes = {}, {}, set()
+            self._attached = {}
         # A save of the weights alone does not count if the script also saves its optimizer.
         return save is not None and save == self.last
 
-    def flush(self, force: bool = False) -> None:
-        """Records the present save if its files have changed, or in any case with `force`.
+    def _write_note(self, save: ScriptSave) -> None:
+        """Notes the step beside a save that lies outside the working folder."""
+        name = next((each for each in save.files if "://" in each or stamp_of(each)), "")
+        if "://" in name or os.path.isabs(name):
+            write_note(self._record.saves, name, self._store if "://" in name else None)
+
+    def flush(self) -> None:
+        """Records the present save if its files have changed.
 
         A machine may vanish at any time, so this follows each change.
         """
@@ -139,7 +204,7 @@ class ScriptFiles:
             if self._open_save is None:
                 return
             files = [recorded_name(each, self.info.folder) for each in self._checkpoint_files()]
-            if files == self._open_save.files and not force:
+            if files == self._open_save.files:
                 return
             self._open_save = self._open_save._replace(files=files)
             self._is_writing_record = True
@@ -158,23 +223,13 @@ class ScriptFiles:
 
     def last_path(self) -> str:
         """A path or URL of the last checkpoint, for messages."""
-        paths = [os.path.join(self.info.folder, x) for x in (self.last.files if self.last else ())]
-        return next(filter(os.path.exists, paths), self._url)
+        names = self.last.files if self.last else []
+        paths = [os.path.join(self.info.folder, each) for each in names]
+        return next(filter(os.path.exists, paths), next((x for x in names if "://" in x), ""))
 
     def last_names(self) -> list[int]:
         """Hashes of the first few files of `last`, by which ranks compare their file names."""
         return [zlib.crc32(os.fsencode(x)) for x in (self.last.files[:8] if self.last else ())]
-
-    def keep_unread_checkpoint(self) -> None:
-        """Copies the last checkpoint aside, as the script has not resumed and will overwrite it."""
-        if (save := self._record.last_checkpoint()) is not None:
-            names = [x for x in save.files if stamp_of(os.path.join(self.info.folder, x))]
-            kept = keep_files(names, self.info.record_path, self.info.folder, copies=True)
-            say(
-                f"the script has not resumed from its checkpoint of step {save.step}, so it trains "
-                f"from the beginning, as after a restart by torchrun. A copy is in {kept}. Give "
-                "the script its option to resume, or omit --max-restarts"
-            )
 
     def restart(self, needed: str = "") -> NoReturn:
         """Asks the agent, which has started this rank, to restart the script, and then exits.
@@ -214,7 +269,8 @@ class ScriptFiles:
             is_marker = os.path.basename(path).startswith(".weightmesh-stopped-")
             return is_marker or os.path.dirname(path) in folders or path.startswith(own_folders)
 
-        return list(dict.fromkeys([*self._model_paths, *filter(belongs, self._written_paths)]))
+        others = filter(belongs, self._written_paths)
+        return list(dict.fromkeys([*self._model_paths, *others, *self._attached]))
 
     def _audit(self, event: str, arguments: tuple[Any, ...]) -> None:
         """Python's audit hook.
@@ -238,7 +294,7 @@ class ScriptFiles:
                 if is_from_scratch:
                     self.on_write(os.path.abspath(path))
                 elif is_read_only and self._read_step is None and self._record.saves:
-                    self.on_load(path)
+                    self._on_read(path)
 
     def on_write(self, path: str, source: str = "") -> None:
         """Notes a new file or folder. `source` is what is moved or copied to `path`, if any."""

@@ -57,15 +57,12 @@ def find_start(
         )
 
     step = point.loop_step
-    may_restart = int(os.environ["TORCHELASTIC_MAX_RESTARTS"]) > 0
+    if is_first_run:
+        has_resumed = step > 0 if loop.is_framework else point.has_optimizer_state
+        files.check_resume(world().on_first(lambda: has_resumed or _has_read_save(files, loop)))
     if is_first_run and not loop.is_framework:
         step = world().on_first(lambda: _resumed_step(agent, files, point))
         agent.saved_step = step
-        # We have restarted the script so that it resumes from `expected_step`, but it cannot. It
-        # would overwrite that checkpoint, so a copy is kept. Further restarts would not help.
-        if files.info.expected_step and not step:
-            world().on_first(files.keep_unread_checkpoint)
-            may_restart = False
         if 0 < length <= step:  # --steps must mean the steps that remain
             length += step
     course = world().on_first(lambda: files.resumed_course if step and is_first_run else None)
@@ -73,7 +70,12 @@ def find_start(
         _warn_of_lost_regime(files, has_trained=step > 0 or _trained_steps(point) > 0)
     # A framework's checkpoint would not bring the script back to a later run than its first.
     can_resume = is_first_run or not loop.is_framework
-    return RunStart(point, step, length, course, may_restart and can_resume)
+    return RunStart(point, step, length, course, agent.plan.restarts and can_resume)
+
+
+def _has_read_save(files: ScriptFiles, loop: Loop) -> bool:
+    """A Trainer that has only loaded its weights would repeat its whole schedule."""
+    return files.resumed_step > 0 and not loop.is_framework
 
 
 def _resumed_step(agent: AgentClient, files: ScriptFiles, point: ResumePoint) -> int:
@@ -81,7 +83,7 @@ def _resumed_step(agent: AgentClient, files: ScriptFiles, point: ResumePoint) ->
 
     Weights without an optimizer's state usually begin a new job.
     """
-    is_resumed = point.has_optimizer_state or files.info.restart_count > 0
+    is_resumed = point.has_optimizer_state or files.info.restart_count or files.info.expected_step
     # The optimizer's count is the fallback if the script's checkpoint has no record.
     counted = 0 if agent.plan.steps else _trained_steps(point)
     return (files.resumed_step or counted) if is_resumed else 0

@@ -211,7 +211,8 @@ class TrainingRun:
         # The reply names the present machines, unless it is the empty one that ends a deadlock.
         if not agent.complete(barrier).present:
             return False
-        self._reports.on_absent(agent.absent_ranks())
+        if agent.plan.keeps_going:  # otherwise a machine is absent only if it has finished early
+            self._reports.on_absent(agent.absent_ranks())
         self.replica.report_wait(agent.waited_seconds)
         agent.waited_seconds = 0
         if (loss := self._loop.logged_loss()) is not None:

@@ -303,8 +303,12 @@ class Voter:
         if step_has_had_average and ranks_have_left_since:
             return RANKS_HAVE_GONE_ON
         # These compare the ranks' edits, and object if only some ranks have swapped weights in.
-        find = find_obstacle_of_shards if self._replica.is_sharded else find_obstacle
-        if obstacle := find(votes, key.step, key.attempt, self._agent.local_world_size):
+        at = votes, key.step, key.attempt
+        if self._replica.is_sharded:
+            obstacle = find_obstacle_of_shards(*at, self._agent.local_world_size)
+        else:
+            obstacle = find_obstacle(*at, self._agent.layout.first_rank_beside)
+        if obstacle:
             return obstacle
         began = time.monotonic()
         # The weights count as swapped if all ranks that hold some shard have swapped it.

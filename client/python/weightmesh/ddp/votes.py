@@ -21,7 +21,7 @@ from __future__ import annotations
 
 import json
 import math
-from typing import Mapping, NamedTuple, TypeVar
+from typing import Callable, Mapping, NamedTuple, TypeVar
 
 T = TypeVar("T")
 
@@ -162,11 +162,14 @@ class Vote(NamedTuple):
         )
 
 
-def find_obstacle(votes: Mapping[int, Vote], step: int, attempt: int, local_world_size: int) -> str:
+def find_obstacle(
+    votes: Mapping[int, Vote], step: int, attempt: int, first_rank_beside: Callable[[int], int]
+) -> str:
     """Returns why the ranks must not average at `step`, or "" if they may. `votes` are by rank.
 
     `attempt` counts the earlier votes of this step. Each rank's edit is compared with the *common*
-    edit, the least that all ranks have made at this step.
+    edit, the least that all ranks have made at this step. first_rank_beside(rank) is the lowest
+    rank of that machine with the same weights.
     """
     for rank, vote in votes.items():
         if vote.obstacle:
@@ -195,7 +198,7 @@ def find_obstacle(votes: Mapping[int, Vote], step: int, attempt: int, local_worl
         if beyond_common.is_jump(vote.last_move):
             return f"rank {rank} {HAS_JUMPED}"
         # Under DDP the ranks of one machine have equal weights, so their edits must match.
-        of_local_rank_0 = votes.get(rank - rank % local_world_size, vote).edit
+        of_local_rank_0 = votes.get(first_rank_beside(rank), vote).edit
         if edit.is_rewrite and not math.isclose(
             edit.distance, of_local_rank_0.distance, rel_tol=_DISTANCE_TOLERANCE_WITHIN_MACHINE
         ):
@@ -240,7 +243,7 @@ def find_obstacle_of_shards(votes: Mapping[int, Vote], step: int, attempt: int, 
     another not yet.
     """
     for alike in by_shard(votes, shards):
-        if obstacle := find_obstacle(alike, step, attempt, local_world_size=1):
+        if obstacle := find_obstacle(alike, step, attempt, lambda rank: rank):
             return obstacle
     swapped = [rank for rank, vote in votes.items() if vote.may_be_swapped]
     is_partly_swapped = 0 < len({rank % shards for rank in swapped}) < shards

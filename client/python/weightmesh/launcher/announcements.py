@@ -22,7 +22,9 @@ from .request import Request
 def announce(request: Request, member: Member, joined: Joined) -> None:
     """Prints the first lines: the run's name, the status page, and how others can join."""
     node, replicas, hosts = joined.node, joined.replicas, joined.hosts
-    say(f"run {member.run_id} starts when it has {replicas} replica{'s' if replicas > 1 else ''}")
+    least = request.ddp.nnodes_min if request.ddp else 0
+    needed = f"{least} to {replicas}" if 0 < least < replicas else replicas
+    say(f"run {member.run_id} starts when it has {needed} replica{'s' if replicas > 1 else ''}")
     if node.page is not None:
         say(f"{node.page} shows the mesh live; in a terminal, use `weightmesh status`")
     say(f"to ask the daemon: {joined.client().line_for_user()} topology")
@@ -67,8 +69,11 @@ def describe_training(joined: Joined) -> list[str]:
 def describe_other_machines(request: Request, joined: Joined) -> list[str]:
     """Warns after Ctrl-C that the other machines keep training, and may cost money."""
     with contextlib.suppress(RuntimeError, OSError):
-        if request.slurm is None:
+        ddp = request.ddp
+        # Any other job ends, or waits ten minutes for this machine.
+        trains_on = not ddp or ddp.keeps_going or 0 < ddp.nnodes_min < joined.replicas
+        if request.slurm is None and trains_on:
             topology = joined.client().query("topology")
-            had_rank_0 = bool(request.ddp and request.is_first)
+            had_rank_0 = bool(ddp and ddp.keeps_going and request.is_first)
             return describe_survivors(topology, had_rank_0)
     return []

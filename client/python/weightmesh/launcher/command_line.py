@@ -11,7 +11,6 @@ reboot: its replicas have left the training, and its daemon accepts no new ones.
 from __future__ import annotations
 
 import argparse
-import functools
 import re
 from typing import Callable, NoReturn, Sequence
 
@@ -19,7 +18,6 @@ from .._secrets import without_tokens
 from ..ddp import plan
 from . import inner_flags, job_token, torchrun_flags
 from .addresses import CONTROL_PORT
-from .messages import say
 
 _REPLICAS_MAX = 4096  # the limit of --replicas
 _LOCAL_MAX = 64  # the number of replicas that one daemon accepts by default
@@ -65,16 +63,19 @@ def _number_up_to(most: int, least: int = 1) -> Callable[[str], int]:
     return read
 
 
-@functools.lru_cache(None)  # parse() may read the line twice, but the notice must appear once
-def _read_replicas(text: str) -> int:
-    """The argparse type of --replicas. Of torchrun's form MIN:MAX it takes MAX."""
-    counts = list(map(_number_up_to(_REPLICAS_MAX), text.split(":", 1)))
-    least, most = counts[0], counts[-1]
-    if least > most:
-        raise argparse.ArgumentTypeError("in MIN:MAX the smaller number comes first")
-    if least < most:
-        say(f"--nnodes {text} waits for {most} machines, and goes on with any that are left")
-    return most
+class _ReadReplicas(argparse.Action):
+    """Reads --replicas, also in torchrun's form MIN:MAX. It sets `replicas_least`, too."""
+
+    def __call__(
+        self, parser: object, options: argparse.Namespace, text: object, flag: object = None
+    ) -> None:
+        try:
+            counts = list(map(_number_up_to(_REPLICAS_MAX), str(text).split(":", 1)))
+        except argparse.ArgumentTypeError as error:
+            raise argparse.ArgumentError(self, str(error)) from None
+        options.replicas_least, options.replicas = counts[0], counts[-1]
+        if options.replicas_least > options.replicas:
+            raise argparse.ArgumentError(self, "in MIN:MAX the smaller number comes first")
 
 
 def _add_run_options(run: argparse.ArgumentParser) -> None:
@@ -89,10 +90,12 @@ def _add_run_options(run: argparse.ArgumentParser) -> None:
     add(
         "--replicas",
         "--nnodes",
-        type=_read_replicas,
+        action=_ReadReplicas,
         metavar="N",
-        help="let other machines join; training starts when there are N replicas in all",
+        help="let other machines join; training starts when there are N replicas in all. With "
+        "MIN:MAX, a --ddp job restarts on however many there are",
     )
+    run.set_defaults(replicas_least=0)
     add(
         "--join",
         metavar="HOST[:PORT]",

@@ -102,6 +102,11 @@ class JobLink:
         return str(self._record.get("failure", ""))
 
     @property
+    def has_lost_trainer(self) -> bool:
+        """Whether a trainer has failed for good in training, and no machine can replace it."""
+        return bool(self.has_begun and self._launch.get("is_fixed") and self._record.get("failure"))
+
+    @property
     def final_failure(self) -> str:
         """Describes a trainer's failure before the start, if nothing can take its place."""
         failure = str(self._record.get("failure", ""))

@@ -52,6 +52,8 @@ def _options(request: Request) -> list[str]:
         options += ["--local", str(request.local)]
     if request.ddp:
         options += request.ddp.options()
+        if 0 < request.ddp.nnodes_min < (request.replicas or 0):
+            options += ["--nnodes", f"{request.ddp.nnodes_min}:{request.replicas}"]
     if request.ranks:
         options.append("--ranks")
     if request.restarts_max > 0:

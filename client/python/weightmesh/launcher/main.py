@@ -82,6 +82,7 @@ def _run(request: Request) -> int:
         variables = {
             "WEIGHTMESH_SOCKET": request.socket,
             "WEIGHTMESH_REPLICAS_MIN": str(request.replicas),
+            "TORCHELASTIC_MAX_RESTARTS": str(request.restarts_max),
         }
         os.execve(agent[0], agent, {**slurm.hide_tasks(os.environ), **variables})
     # Fail early if the command does not exist. A Slurm task checks that later, so that the other

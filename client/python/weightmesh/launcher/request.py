@@ -21,6 +21,7 @@ from . import job_token, torchrun_flags
 from .addresses import CONTROL_PORT, Address, parse_address
 from .command_line import parse, read_command
 from .job_token import Token
+from .messages import say
 from .slurm import SlurmTask
 
 
@@ -108,6 +109,8 @@ def make_request(options: argparse.Namespace, environment: Mapping[str, str]) ->
     is_open = joins or slurm is not None or options.replicas is not None
     if options.address is not None and not is_open:
         raise ValueError("--address is for a job that other machines join: add --replicas N")
+    if not options.ddp and 0 < options.replicas_least < options.replicas:
+        say(f"the job waits for {options.replicas} replicas, and goes on with any that are left")
     site_options = [f"--site={options.site}"] if options.site else []
     return Request(
         command=command,
@@ -187,8 +190,8 @@ def _read_ddp(options: argparse.Namespace, environment: Mapping[str, str]) -> pl
         ddp = ddp._replace(node_rank=int(index))
     if ddp.node_rank is None or not (options.replicas or task):
         raise ValueError("--socket needs --nnodes, and --node-rank or an indexed Job of Kubernetes")
-    if options.join is not None or options.local > 1 or options.max_restarts:
-        raise ValueError("--socket runs one machine once: omit --join, --local and --max-restarts")
+    if options.join is not None or options.local > 1:
+        raise ValueError("--socket runs one machine beside its daemon: omit --join and --local")
     if not (environment.get("WEIGHTMESH_RUN_ID") or task):
         raise ValueError("--socket needs the job's name: set WEIGHTMESH_RUN_ID on all machines")
     return ddp

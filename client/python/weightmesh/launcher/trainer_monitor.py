@@ -25,6 +25,7 @@ import signal
 import time
 from typing import Callable
 
+from .. import _trainer_events
 from .children import is_grace_over, reap_orphans
 from .ended_job import EndMarker
 from .job_link import JobLink
@@ -179,8 +180,10 @@ class TrainerMonitor:
             return
         # Under --ddp a trainer is an agent, which may be waiting for the other machines' ranks.
         awaits_ranks = self._trainers.ddp and self._trainers.running
+        if awaits_ranks and job.has_lost_trainer:
+            self._trainers.announce(_trainer_events.NO_REPLACEMENT)
         if job.flag("is_evicted"):
-            self._trainers.announce_eviction()
+            self._trainers.announce(_trainer_events.EVICTED)
             self._end_trainers(Stop(_EVICTED, JOB_IS_OVER))
         elif job.flag("is_stopped") or self._dismissed_at:
             self._dismiss_others()

@@ -22,7 +22,6 @@ import sys
 import time
 from typing import Callable, Collection, Mapping, Sequence
 
-from .. import _trainer_events
 from . import torchrun
 from .children import ends_with_parent, started_at
 from .console import Console
@@ -156,10 +155,10 @@ class Trainers:
         code = self._crashes[min(self.running)]
         return code if code >= 0 else 128 - code  # a signal N gives 128 + N
 
-    def announce_eviction(self) -> None:
-        """Lets the trainers see that the coming SIGTERM is due to an eviction."""
+    def announce(self, event: str) -> None:
+        """Lets the trainers see one of the launcher's events in _trainer_events.py."""
         with contextlib.suppress(OSError):
-            (self._reporter.folder / _trainer_events.EVICTED).touch()
+            (self._reporter.folder / event).touch()
 
     def send(self, number: int, only: Collection[int] | None = None) -> None:
         """Sends a signal to all running trainers, or to those in `only`."""

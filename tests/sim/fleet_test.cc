@@ -1,0 +1,344 @@
+// Tests in the simulator what the daemons decide when the machines of a `weightmesh run --ddp` job
+// come and go: when a loss ends the script, who is named, and which world follows.
+//
+// An *agent* is the process that replaces torchrun on a machine, and a *world* is one start of the
+// script on all machines. Each machine here has a node of its own. As real agents do, it enters
+// again when its daemon tells it to restart.
+#include <gmock/gmock.h>
+#include <gtest/gtest.h>
+
+#include <algorithm>
+#include <deque>
+#include <map>
+#include <set>
+
+#include "daemon/core/base/hash.h"
+#include "daemon/core/collective/remote_members.h"
+#include "tests/sim/world/scripted_agent.h"
+#include "tests/testing/environment.h"
+
+namespace weightmesh::collective::fleet_test {
+namespace {
+
+using ::testing::ElementsAre;
+using ::testing::HasSubstr;
+
+constexpr uint32_t kNodes = 8;
+constexpr Script kFixed = {.steps = 1'000'000, .gathers_every = 5, .keeps_going = false};
+
+Script Restartable(uint64_t machines_min, uint64_t machines_max) {
+  Script script = kFixed;
+  script.machines = machines_max;
+  script.machines_min = machines_min;
+  script.restarts = true;
+  return script;
+}
+
+class Fleet {
+ public:
+  // Starts the first `count` machines. Only the first asks for a rank, and knows the job's MIN.
+  Fleet(const Script& given, uint32_t count, uint64_t seed = 1)
+      : script(given), sim(Options(seed)) {
+    sim.StartNodes();
+    sim.RunFor(absl::Seconds(3));
+    Enter(0, 0, script, {});
+    for (uint32_t node = 1; node < count; ++node) Add(node);
+  }
+
+  ScriptedAgent& Add(uint32_t node) {
+    if (!sim.node(node).process().is_up()) sim.node(node).Start();
+    Script own = script;
+    own.machines_min = 0;
+    return Enter(node, kNone, own, {});
+  }
+  // The machine's port then refuses connections.
+  void KillMachine(uint32_t node) {
+    on[node]->is_over = true;
+    sim.node(node).Kill();
+  }
+  void CutOff(const std::set<uint32_t>& side) {
+    sim.Part([side](uint32_t a, uint32_t b) { return side.contains(a) != side.contains(b); });
+  }
+
+  void RunFor(absl::Duration time) {
+    for (const absl::Duration end = sim.elapsed() + time; sim.elapsed() < end;) {
+      sim.RunFor(absl::Milliseconds(250));
+      for (const auto& [node, agent] : on) {
+        if (!agent->is_over && agent->last.may_restart) RestartWorld(agent->position.generation);
+        const bool must_restart =
+            agent->last.type == AnswerType::kLost && agent->last.recovery != Recovery::kSaveAndFail;
+        if (must_restart && sim.node(node).process().is_up()) EnterAgain(node);
+      }
+    }
+  }
+
+  // The sizes of the worlds in which some machine takes a step within the next seconds.
+  std::vector<uint64_t> TrainingWorlds() {
+    std::map<const ScriptedAgent*, uint64_t> before;
+    for (const auto& [node, agent] : on) before[agent] = agent->step;
+    sim.RunFor(absl::Seconds(3));
+    std::map<uint64_t, uint64_t> sizes;
+    for (const auto& [agent, step] : before) {
+      if (agent->step > step) sizes[agent->position.generation] = agent->position.machines;
+    }
+    std::vector<uint64_t> found;
+    for (const auto& [generation, size] : sizes) found.push_back(size);
+    return found;
+  }
+
+  void ExpectOnlyExactResults() const {
+    for (const ScriptedAgent& agent : agents) {
+      for (const auto& [key, values] : agent.results) {
+        // An agent checks the first gather by itself.
+        if (key == Key{}) continue;
+        ASSERT_EQ(values.size(), agent.position.machines);
+      }
+    }
+  }
+
+  Script script;
+  sim::Simulator sim;
+  std::deque<ScriptedAgent> agents;       // in the order of their entries
+  std::map<uint32_t, ScriptedAgent*> on;  // the newest agent of each node
+
+ private:
+  static sim::SimOptions Options(uint64_t seed) {
+    sim::SimOptions options;
+    options.nodes = kNodes;
+    options.seed = seed;
+    options.control_delay = absl::Milliseconds(50);
+    return options;
+  }
+  ScriptedAgent& Enter(uint32_t node, uint64_t rank, const Script& own,
+                       const MemberPosition& former) {
+    on[node] = &agents.emplace_back(&sim, node, Mix64(agents.size() + 1), rank, own, former);
+    return *on[node];
+  }
+  void EnterAgain(uint32_t node) {
+    const ScriptedAgent& former = *on[node];
+    Enter(node, former.position.node_rank, former.script, former.position);
+  }
+  // The ranks agree on such a restart by a gather, and then leave together.
+  void RestartWorld(uint64_t generation) {
+    for (const auto& [node, agent] : on) {
+      if (agent->is_over || agent->position.generation != generation) continue;
+      agent->Kill();
+      EnterAgain(node);
+    }
+  }
+};
+
+TEST(SimFleet, ALossEndsTheJobAndAllNameTheSameMachine) {
+  Fleet fleet(kFixed, 4);
+  fleet.RunFor(absl::Seconds(5));
+  const std::string name =
+      absl::StrCat("host2 (rank ", fleet.on[2]->position.node_rank, ") is lost");
+  fleet.on[2]->Kill();
+  fleet.RunFor(absl::Seconds(1));
+  for (const uint32_t node : {0, 1, 3}) {
+    EXPECT_EQ(fleet.on[node]->last.type, AnswerType::kLost);
+    EXPECT_EQ(fleet.on[node]->last.recovery, Recovery::kSaveAndFail);
+    EXPECT_THAT(fleet.on[node]->last.text, HasSubstr(name));
+    EXPECT_EQ(fleet.on[node]->present.front(), 0) << "they agree on who saves the model";
+  }
+  fleet.ExpectOnlyExactResults();
+}
+
+TEST(SimFleet, AMachineMayBeSilentForAlmostAMinute) {
+  Fleet fleet(kFixed, 4);
+  fleet.RunFor(absl::Seconds(5));
+  fleet.CutOff({3});
+  fleet.RunFor(kLostAfter - absl::Seconds(15));
+  fleet.CutOff({});
+  fleet.RunFor(absl::Seconds(20));
+  EXPECT_THAT(fleet.TrainingWorlds(), ElementsAre(4));
+  fleet.CutOff({3});
+  fleet.RunFor(kLostAfter + absl::Seconds(10));
+  EXPECT_THAT(fleet.on[0]->last.text, HasSubstr("host3"));
+  EXPECT_TRUE(std::ranges::all_of(fleet.agents, &ScriptedAgent::is_over));
+  fleet.ExpectOnlyExactResults();
+}
+
+TEST(SimFleet, ALossDuringALongEvaluationIsNotForgotten) {
+  Script script = kFixed;
+  script.machines = 2;
+  script.averages_every = 20;
+  script.evaluation_time = absl::Minutes(20);
+  Fleet fleet(script, 2);
+  fleet.RunFor(absl::Seconds(10));
+  fleet.KillMachine(1);
+  fleet.RunFor(absl::Minutes(21));
+  EXPECT_THAT(fleet.on[0]->last.text, HasSubstr("host1 (rank 1) is lost"));
+}
+
+TEST(SimFleet, AMachineThatFinishesEarlyIsLostOnlyIfASignalHasEndedIt) {
+  for (const bool was_signalled : {false, true}) {
+    Fleet fleet({.machines = 2, .steps = 100, .gathers_every = 0, .keeps_going = false}, 2);
+    fleet.on[1]->script.steps = 30;
+    fleet.on[1]->script.was_signalled = was_signalled;
+    fleet.RunFor(absl::Seconds(20));
+    EXPECT_EQ(fleet.on[0]->has_finished, !was_signalled) << fleet.on[0]->last.text;
+  }
+}
+
+// The other machine then comes to a collective, to a step barrier, or to its own end.
+TEST(SimFleet, AScriptThatExitsWithAnErrorIsLost) {
+  for (const auto& [steps, gathers_every] : {std::pair(100U, 1U), {100, 0}, {30, 0}}) {
+    Fleet fleet(
+        {.machines = 2, .steps = steps, .gathers_every = gathers_every, .keeps_going = false}, 2);
+    fleet.on[1]->script.steps = 30;
+    fleet.on[1]->script.evaluation_time = absl::Milliseconds(500);
+    fleet.on[1]->script.fails_at_exit = true;
+    fleet.RunFor(absl::Seconds(20));
+    EXPECT_THAT(fleet.on[0]->last.text,
+                HasSubstr("(rank 1) is lost, because its script has failed"));
+  }
+}
+
+TEST(SimFleet, NobodySucceedsIfRank0DiesInItsLastSave) {
+  for (const bool keeps_going : {false, true}) {
+    Fleet fleet({.machines = 2, .steps = 20, .keeps_going = keeps_going}, 2);
+    fleet.on[0]->script.evaluation_time = absl::Minutes(1);
+    fleet.RunFor(absl::Seconds(20));
+    fleet.on[0]->Kill();
+    fleet.RunFor(absl::Seconds(1));
+    EXPECT_FALSE(fleet.on[1]->has_finished);
+    EXPECT_THAT(fleet.on[1]->last.text, HasSubstr("host0 (rank 0) is lost"));
+  }
+}
+
+TEST(SimFleet, AFixedJobWaitsForAReplacementThatMayTakeRank0) {
+  Fleet fleet(Restartable(0, 3), 3);
+  fleet.RunFor(absl::Seconds(5));
+  const uint64_t rank_of_1 = fleet.on[1]->position.node_rank;
+  fleet.KillMachine(0);
+  fleet.RunFor(absl::Minutes(2));
+  EXPECT_EQ(fleet.agents[1].last.recovery, Recovery::kSaveAndRestart);
+  EXPECT_THAT(fleet.TrainingWorlds(), ElementsAre());
+  const ScriptedAgent& replacement = fleet.Add(3);
+  fleet.RunFor(absl::Seconds(8));
+  EXPECT_THAT(fleet.TrainingWorlds(), ElementsAre(3));
+  EXPECT_EQ(replacement.position.node_rank, 0);
+  EXPECT_EQ(fleet.on[1]->position.node_rank, rank_of_1);
+}
+
+TEST(SimFleet, AnElasticJobStartsSmallGrowsAndOutlivesItsFirstMachine) {
+  Script script = Restartable(1, 3);
+  script.stored_step = 7;
+  Fleet fleet(script, 2);
+  fleet.RunFor(absl::Seconds(25));
+  EXPECT_THAT(fleet.TrainingWorlds(), ElementsAre()) << "the third machine may still come";
+  fleet.RunFor(absl::Seconds(5));
+  EXPECT_THAT(fleet.TrainingWorlds(), ElementsAre(2));
+  const ScriptedAgent& second = *fleet.on[1];
+  fleet.KillMachine(0);
+  fleet.RunFor(absl::Seconds(22));
+  EXPECT_EQ(second.last.recovery, Recovery::kRestart);
+  EXPECT_THAT(fleet.TrainingWorlds(), ElementsAre(1));
+  for (const uint32_t node : {2, 3}) fleet.Add(node);
+  fleet.RunFor(absl::Seconds(8));
+  EXPECT_THAT(fleet.TrainingWorlds(), ElementsAre(3));
+  EXPECT_EQ(fleet.on[1]->position.node_rank, 0);
+  const ScriptedAgent& spare = fleet.Add(4);
+  fleet.RunFor(absl::Seconds(5));
+  EXPECT_THAT(spare.notices, ElementsAre(HasSubstr("all 3 machines of the job are there")));
+}
+
+TEST(SimFleet, AnElasticJobPausesBelowItsMinimum) {
+  Fleet fleet(Restartable(2, 3), 3);
+  fleet.RunFor(absl::Seconds(5));
+  for (const uint32_t node : {0, 1}) fleet.on[node]->Kill();
+  fleet.RunFor(absl::Minutes(2));
+  EXPECT_THAT(fleet.TrainingWorlds(), ElementsAre());
+  fleet.Add(3);
+  fleet.RunFor(absl::Seconds(8));
+  EXPECT_THAT(fleet.TrainingWorlds(), ElementsAre(2));
+}
+
+TEST(SimFleet, OnlyOneSideOfAPartitionGoesOn) {
+  for (const std::set<uint32_t>& side : {std::set<uint32_t>{0}, {0, 1}, {2, 3}, {3}}) {
+    Fleet fleet(Restartable(1, 4), 4);
+    fleet.RunFor(absl::Seconds(5));
+    fleet.CutOff(side);
+    fleet.RunFor(absl::Minutes(3));
+    EXPECT_THAT(fleet.TrainingWorlds(), ElementsAre(side.size() == 1 ? 3 : 2));
+    EXPECT_EQ(fleet.on[0]->position.has_rank(), side != std::set<uint32_t>{0});
+    fleet.CutOff({});
+    fleet.RunFor(absl::Minutes(2));
+    EXPECT_THAT(fleet.TrainingWorlds(), ElementsAre(4));
+  }
+}
+
+TEST(SimFleet, AFrameworkNeverTrainsInASmallerWorld) {
+  Script script = Restartable(1, 3);
+  script.needs_all = true;
+  Fleet fleet(script, 2);
+  fleet.RunFor(absl::Minutes(2));
+  EXPECT_THAT(fleet.agents[0].last.text, HasSubstr("needs all 3 machines"));
+  fleet.Add(2);
+  fleet.RunFor(absl::Seconds(5));
+  EXPECT_THAT(fleet.TrainingWorlds(), ElementsAre(3));
+  fleet.on[1]->Kill();
+  fleet.RunFor(absl::Minutes(2));
+  EXPECT_THAT(fleet.TrainingWorlds(), ElementsAre());
+  for (const ScriptedAgent& agent : fleet.agents)
+    EXPECT_TRUE(agent.step == 0 || agent.position.machines == 3);
+}
+
+TEST(SimFleet, AScriptThatHangsDoesNotHoldUpTheRestart) {
+  Script script = Restartable(1, 3);
+  script.timeout_ms = 20'000;
+  Fleet fleet(script, 3);
+  fleet.RunFor(absl::Seconds(5));
+  fleet.on[2]->script.step_time = absl::Hours(1);
+  fleet.RunFor(absl::Seconds(35));
+  EXPECT_THAT(fleet.TrainingWorlds(), ElementsAre(2));
+}
+
+TEST(SimFleet, TheNextRankIsToldToKeepACopyOfTheCheckpoint) {
+  Fleet fleet(kFixed, 4);
+  fleet.RunFor(absl::Seconds(5));
+  EXPECT_EQ(fleet.on[0]->last.backup.step, 0);
+  fleet.on[0]->script.offered_step = 20;
+  fleet.RunFor(absl::Seconds(1));
+  for (const auto& [node, agent] : fleet.on) {
+    EXPECT_EQ(agent->last.backup.step, 20);
+    EXPECT_EQ(agent->last.backup.keeper, 1);
+    if (agent->position.node_rank == 1) agent->script.stored_step = 20;
+  }
+  fleet.RunFor(absl::Seconds(1));
+  EXPECT_EQ(fleet.on[0]->last.backup.step, 0);
+}
+
+// Machines crash, die and come at random, also while the job restarts.
+TEST(SimFleet, OneWorldWithAllMachinesFollowsAnyChurn) {
+  for (uint64_t seed = TestSeed();
+       seed < TestSeed() + FromEnvironment("WEIGHTMESH_COLLECTIVE_SEEDS", 20); ++seed) {
+    SCOPED_TRACE(seed);
+    CounterRng random(seed);
+    Fleet fleet(Restartable(1, 6), 6, seed);
+    fleet.sim.Disorder(absl::Milliseconds(100), 0.1);
+    fleet.RunFor(absl::Seconds(10));
+    const auto is_alive = [](const auto& each) { return !each.second->is_over; };
+    const auto trains = [](const auto& each) {
+      return !each.second->is_over && each.second->step > 0;
+    };
+    for (int event = 0; event < 12; ++event) {
+      const auto node = static_cast<uint32_t>(random.Below(6));
+      if (fleet.on[node]->is_over) {
+        fleet.Add(node);
+      } else if (std::ranges::count_if(fleet.on, trains) > 1) {
+        random.Below(2) == 0 ? fleet.KillMachine(node) : fleet.on[node]->Kill();
+      }
+      fleet.RunFor(absl::Milliseconds(250 + random.Below(20'000)));
+      ASSERT_LE(fleet.TrainingWorlds().size(), 1);
+      fleet.RunFor(absl::Milliseconds(250));
+    }
+    fleet.RunFor(absl::Minutes(2));
+    EXPECT_THAT(fleet.TrainingWorlds(), ElementsAre(std::ranges::count_if(fleet.on, is_alive)));
+    fleet.ExpectOnlyExactResults();
+  }
+}
+
+}  // namespace
+}  // namespace weightmesh::collective::fleet_test
