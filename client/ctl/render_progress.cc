@@ -45,9 +45,11 @@ std::string Headline(const v1::RunProgress& run) {
   return text;
 }
 
-// The lost machines, and the current or past problems (*incidents*) other than the main bottleneck.
+// The checkpoint, the lost machines, and the current or past problems (*incidents*) other than the
+// main bottleneck.
 std::string OtherFindings(const v1::RunProgress& run) {
   std::string text;
+  if (run.has_checkpoint()) text += AsLine("  " + run.checkpoint().finding());
   for (const v1::LostMachine& lost : run.lost_machines()) text += AsLine("  " + lost.finding());
   const v1::Bottleneck& shown = run.bottleneck();
   for (const v1::Incident& incident : run.incidents()) {

@@ -70,6 +70,7 @@ add_library(weightmesh_core STATIC
   paths/relay_pace.cc
   paths/routes.cc
   progress/bottleneck.cc
+  progress/checkpoint_safety.cc
   progress/incident_log.cc
   progress/link_load_meter.cc
   progress/lost_machine_log.cc

@@ -70,6 +70,13 @@ v1::Progress ToProto(const std::vector<RunProgress>& runs, bool with_curve) {
     for (const Incident& incident : run.incidents) FillIncident(incident, row.add_incidents());
     for (const LostMachine& lost : run.lost_machines)
       FillLostMachine(lost, row.add_lost_machines());
+    if (run.checkpoint.step != 0) {
+      v1::CheckpointSafety& checkpoint = *row.mutable_checkpoint();
+      checkpoint.set_step(run.checkpoint.step);
+      checkpoint.set_machines(run.checkpoint.machines);
+      checkpoint.set_safe_step(run.checkpoint.safe_step);
+      checkpoint.set_finding(run.checkpoint.finding);
+    }
     if (!with_curve) continue;
     for (const LossPoint& point : run.curve) {
       v1::LossPoint& added = *row.add_curve();

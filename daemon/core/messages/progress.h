@@ -83,6 +83,14 @@ struct LossPoint {
   double loss = 0;
 };
 
+// How safe the checkpoints of a script under --ddp are from the loss of a machine.
+struct CheckpointSafety {
+  uint64_t step = 0;       // of the newest one; 0: there is none
+  uint32_t machines = 0;   // that could supply it
+  uint64_t safe_step = 0;  // of the newest one that would outlast any one machine; 0: none
+  std::string finding = {};
+};
+
 struct RunProgress {
   std::string run_id = {};
   RunPhase phase = RunPhase::kWaiting;
@@ -100,6 +108,7 @@ struct RunProgress {
   std::vector<LossPoint> curve = {};            // the loss over time, since this daemon has joined
   std::vector<Incident> incidents = {};         // the longest first
   std::vector<LostMachine> lost_machines = {};  // the earliest first
+  CheckpointSafety checkpoint = {};
 };
 
 }  // namespace weightmesh

@@ -12,6 +12,7 @@
 #include <set>
 
 #include "daemon/core/progress/bottleneck.h"
+#include "daemon/core/progress/checkpoint_safety.h"
 #include "daemon/core/progress/progress_watch.h"
 
 namespace weightmesh {
@@ -82,8 +83,10 @@ RunProgress ProgressWatch::Describe(const Run& run) const {
   for (Incident& incident : progress.incidents) incident.is_current &= is_training;
   // The history is updated once a second, and may lack a machine that was lost at the very end.
   LostMachineLog lost_machines = found->second.lost_machines;
-  lost_machines.Update(FatesOf(run));
+  const std::vector<ReplicaFate> fates = FatesOf(run);
+  lost_machines.Update(fates);
   progress.lost_machines = lost_machines.List();
+  progress.checkpoint = JudgeCheckpoints(fates);
   // A run that has ended has no present bottleneck, so its usual one is shown. The same holds at
   // the last step, while replicas still save, unless the others are seen to wait for one machine.
   const bool is_at_end = progress.run_steps != 0 && progress.step >= progress.run_steps;

@@ -7,6 +7,7 @@
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 
+#include "daemon/core/progress/checkpoint_safety.h"
 #include "daemon/core/progress/incident_log.h"
 #include "daemon/core/progress/link_load_meter.h"
 #include "daemon/core/progress/lost_machine_log.h"
@@ -103,6 +104,18 @@ TEST(IncidentLog, KeepsTheFiguresFromBeforeTheyFaded) {
     log.Add({{Bottleneck::kLink, {1, 1}, "a", second < 30 ? "steady" : "fading"}}, 1);
   log.Add({{Bottleneck::kNone}}, 1);
   EXPECT_EQ(log.Usual().finding, "steady");
+}
+
+TEST(CheckpointSafety, CountsOnlyTheMachinesThatAreThere) {
+  std::vector<ReplicaFate> replicas = {
+      {.ranks = {.stored_step = 40}}, {.ranks = {.stored_step = 60}}, {.ranks = {}}};
+  EXPECT_EQ(JudgeCheckpoints(replicas).finding,
+            "the checkpoint of step 60 is on 1 machine, and another has that of step 40");
+  replicas[0].ranks.stored_step = 60;
+  EXPECT_EQ(JudgeCheckpoints(replicas).machines, 2);
+  EXPECT_EQ(JudgeCheckpoints(replicas).safe_step, 60);
+  replicas[1].state = ReplicaFate::kUnreachable;
+  EXPECT_EQ(JudgeCheckpoints(replicas).safe_step, 0);
 }
 
 // Machine a is at step 100. "^$" means that nothing is listed. Without --ddp ranks, a replica may

@@ -86,6 +86,8 @@ def describe_findings(run: Json) -> list[str]:
         lines.append(describe_bottleneck(main))
     else:
         lines.insert(0, describe_bottleneck(main))
+    if checkpoint := run.get("checkpoint"):
+        lines.append(checkpoint["finding"])
     return lines + [
         f"{'also' if each['is_current'] else 'earlier'} {each['bottleneck']['finding']}"
         for each in _other_incidents(run, main)
