@@ -1,4 +1,4 @@
-"""Follows client/docs/tutorial.md: a DDP job loses a machine, gets another, stops and resumes.
+"""Follows client/docs/tutorial.md: a DDP job loses rank 0, gets a machine, stops and resumes.
 
 The job has more epochs than the test waits for, so no step depends on the machines' speed.
 
@@ -10,6 +10,7 @@ the page's next sample output really appears.
 import re
 import unittest
 
+from launcher.launches import eventually
 from machine import needs
 from manual.pages import Page
 from manual.tutorials import TutorialTest
@@ -30,58 +31,58 @@ class Tutorial(TutorialTest):
         for line in self.page.take("sh").splitlines()[1:]:
             self.assertIn(line, readme)
 
-        first_line = self.start_job()
+        self.start_job()
         self.read_status()
-        self.lose_machine()
-        joining_line = self.replace_machine()
-        epoch = self.stop_job()
-        self.resume_job(first_line, joining_line, epoch)
+        self.lose_first_machine()
+        self.add_machine()
+        self.resume_job(self.stop_job())
         self.assertEqual(self.page.left, [])
 
     def start_job(self):
         self.complete()
-        line = self.page.take("sh")
-        (self.first,) = self.begin(line)
+        (self.first,) = self.begin()
         self.await_shown(self.first.output)
-        self.second, _ = self.begin()
+        self.others = self.begin()
         self.first.says("epoch 2: ")
         output = self.await_shown(self.first.output)
         self.assertIn("training on 3 ranks", output)
-        self.assertNotRegex(output + self.second.output(), "Warning|differ|no average")
-        return line
+        self.assertNotRegex(output + self.others[0].output(), "Warning|differ|no average")
 
     def read_status(self):
         line = self.page.take("sh")
         self.assertIn("3 replicas", self.await_shown(lambda: self.complete(line)))
 
-    def lose_machine(self):
-        self.machines["node-c"].power_off()
-        self.first.says(r"(?s)without rank.*epoch \d+: ")
+    def lose_first_machine(self):
+        copies = self.machines["node-a"].folder.parent
+        eventually(lambda: list(copies.glob("node-[bc]/.weightmesh-saves-*.backup")), str)
+        self.machines["node-a"].power_off()
+        found = eventually(
+            lambda: [each for each in self.others if "training on 2 ranks" in each.output()],
+            self.others[0].__str__,
+        )
+        (self.first,) = found  # the new rank 0
         self.await_shown(self.first.output)
 
-    def replace_machine(self):
+    def add_machine(self):
         self.complete()
-        line = self.page.take("sh")
-        (self.replacement,) = self.begin(line)
-        restart = self.first.says(r"(?s)(.*)resuming after epoch (\d+)\n.*epoch \d+: ")
+        self.others += self.begin()
+        restart = self.first.says(r"(?s)(.*)on 3 ranks.*resuming after epoch (\d+)\n.*epoch \d+: ")
         self.assertEqual(int(restart[2]), last_epoch(restart[1]), "epochs were repeated")
-        self.await_shown(self.replacement.output)
-        self.assertEqual(self.await_shown(self.first.output).count("training on 3 ranks"), 2)
-        return line
+        self.await_shown(self.others[-1].output)
+        self.await_shown(self.first.output)
 
     def stop_job(self):
         self.assert_shown(self.complete())
-        for terminal in self.second, self.replacement:
+        for terminal in self.others:
             terminal.finish(STOPPED)
-        output = self.first.finish(STOPPED)
-        self.assert_shown(output)
+        self.assert_shown(output := self.first.output())
         return last_epoch(output)
 
-    def resume_job(self, first_line, joining_line, epoch):
-        self.begin(first_line)
-        self.begin(joining_line.replace("# on node-d", "# on node-b and node-d"))
-        accuracy = self.first.says(rf"epoch {epoch + 1}: test accuracy ([\d.]+)%")[1]
-        self.assertIn(f"resuming after epoch {epoch}\n", self.await_shown(self.first.output))
+    def resume_job(self, epoch):
+        (first,) = self.begin()
+        self.begin()
+        accuracy = first.says(rf"epoch {epoch + 1}: test accuracy ([\d.]+)%")[1]
+        self.assertIn(f"resuming after epoch {epoch}\n", self.await_shown(first.output))
         self.assertGreater(float(accuracy), 87)  # the first epoch reaches about 80
 
 
