@@ -133,7 +133,7 @@ TEST(LostMachineLog, ListsAMachineOnlyIfTheRunHasGoneOnWithoutIt) {
       {{.node = {1, 2}, .machine = "b", .ranks = {}, .step = 40, .state = ReplicaFate::kFailed},
        "failed"},
       {{.node = {1, 2}, .machine = "b", .ranks = kRank, .step = 40, .state = ReplicaFate::kLeft},
-       "rank 1.*ended early.*without its data"},
+       "rank 1.*ended early$"},
       {{.node = {1, 1}, .machine = "a", .ranks = kRank, .step = 40, .state = ReplicaFate::kFailed},
        "rank 1.*failed"},
       {{.node = {1, 2},
