@@ -82,6 +82,7 @@ class Fleet {
       if (agent->step > step) sizes[agent->position.generation] = agent->position.machines;
     }
     std::vector<uint64_t> found;
+    found.reserve(sizes.size());
     for (const auto& [generation, size] : sizes) found.push_back(size);
     return found;
   }
