@@ -85,6 +85,8 @@ add_library(weightmesh_client_objects OBJECT
   src/model/local_model.cc
   src/model/reducers.cc
   src/model/tensor_plan.cc
+  src/ranks/imports.cc
+  src/ranks/private_ports.cc
   src/replica/attachment.cc
   src/replica/operator_link.cc
   src/replica/rounding_watch.cc

@@ -90,7 +90,8 @@ runtime_room reach loop surroundings
 runtime_room doctor attach loop reach surroundings
 runtime_room state loop surroundings
 
-allow "a plain contract (proto/*.h)" proto -- "$standard" '<xxhash\.h>' "$contract"
+shopt -s extglob
+allow "a plain contract (proto/*.h)" proto/!(socket_owner).h -- "$standard" '<xxhash\.h>' "$contract"
 
 allow "daemon/mem" daemon/mem -- "$standard" '<[a-z_]+\.h>' '<(sys|linux)/[a-z_]+\.h>' \
   '"absl/[a-z_/]+\.h"' "$core" '"(daemon/mem|cuda)/[a-z_]+\.h"' "$contract"
@@ -136,6 +137,7 @@ client_room base
 client_room link
 client_room weights
 client_room course '"client/include/weightmesh/(course|saving)\.h"'
+client_room ranks '<netinet/in\.h>'
 client_room gpu '<cuda\.h>' '"client/src/weights/[a-z_]+\.h"' '"cuda/[a-z_]+\.h"'
 # Each of these may include only the rooms before it, and those above.
 global='"client/src/global/[a-z]+/[a-z_]+\.h"'
@@ -156,7 +158,7 @@ layers() {
 layers client/src/global format optimizer state exchange repair protocol
 layers client/src guards model transfer round entry replica consensus api
 allow "the client library" client/src client/include -- "$standard" '<[a-z_]+\.h>' \
-  '<(sys|linux)/[a-z_]+\.h>' '[<"]weightmesh/(course|steering|types|weightmesh)\.(h|hpp)[>"]' '"(arguments|constants)\.h"' \
+  '<(sys|linux|netinet)/[a-z_]+\.h>' '[<"]weightmesh/(course|steering|types|weightmesh)\.(h|hpp)[>"]' '"(arguments|constants)\.h"' \
   '"client/(src|src/[a-z]+|include/weightmesh)/[a-z_0-9]+\.(h|hpp)"' "$global" '"cuda/[a-z_]+\.h"' "$contract"
 
 allow "an example (the public face only)" client/examples -- "$standard" '<[a-z_]+\.h>' \

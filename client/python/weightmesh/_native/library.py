@@ -289,6 +289,7 @@ _FUNCTIONS = {
     "weightmesh_transfer_state": [POINTER(Options), _OTHER, c_char_p, c_size_t],
     "weightmesh_next_try": [c_uint32, c_uint64, c_uint64, c_uint64, _OTHER],
     "weightmesh_choose_start": [c_void_p, c_size_t, c_uint64, _OTHER, c_void_p],
+    "weightmesh_make_ports_private": [],
     "weightmesh_count_steps": [_OTHER, _OTHER, POINTER(c_uint64)],
 }
 # The result types of the functions that return no weightmesh_status.
@@ -299,12 +300,17 @@ _RESULTS = {
 }
 
 
-@functools.lru_cache(maxsize=None)
-def library() -> ctypes.CDLL:
-    """Loads the library, once: $WEIGHTMESH_LIBRARY, the one in the wheel, or the system's."""
+def library_path() -> str:
+    """$WEIGHTMESH_LIBRARY, the library in the wheel, or the name of the system's."""
     in_wheel = pathlib.Path(__file__).parent.with_name("libweightmesh.so")
     usual = str(in_wheel) if in_wheel.exists() else "libweightmesh.so.0"
-    return _load(os.environ.get("WEIGHTMESH_LIBRARY") or usual)
+    return os.environ.get("WEIGHTMESH_LIBRARY") or usual
+
+
+@functools.lru_cache(maxsize=None)
+def library() -> ctypes.CDLL:
+    """Loads the library, once."""
+    return _load(library_path())
 
 
 def message(handle: c_void_p | None) -> str:

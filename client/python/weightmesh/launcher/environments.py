@@ -15,6 +15,7 @@ import os
 from pathlib import Path
 from typing import Mapping
 
+from .._native.library import library_path
 from . import gpus, slurm
 from .addresses import LOOPBACK, try_port
 from .children import CHECKPOINT_GRACE_SECONDS
@@ -32,15 +33,16 @@ def _share(devices: list[str], number: int, count: int) -> list[str]:
 def rank_variables(given: Mapping[str, str]) -> dict[str, str]:
     """The variables for ranks whose process groups stay within this machine: --ranks and --ddp.
 
-    gloo and NCCL do not authenticate their peers, so they listen only on loopback, even if the
-    cluster's settings name another interface. Python runs ddp/boot/sitecustomize.py at its start,
-    which installs our hooks in PyTorch.
+    gloo and NCCL do not encrypt, so they listen only on loopback, even if the cluster's settings
+    name another interface. Python runs ddp/boot/sitecustomize.py at its start, which installs our
+    hooks in PyTorch, and has the library keep other users away from those ports.
     """
     paths = str(Path(__file__).parents[1] / "ddp/boot"), given.get("PYTHONPATH")
     return {
         "GLOO_SOCKET_IFNAME": "lo",
         "NCCL_SOCKET_IFNAME": "lo",
         "PYTHONPATH": os.pathsep.join(filter(None, paths)),
+        "WEIGHTMESH_RANK_LIBRARY": library_path(),
     }
 
 

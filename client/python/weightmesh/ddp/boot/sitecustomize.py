@@ -4,7 +4,7 @@ The agent, which starts the ranks, puts this folder first in PYTHONPATH, so Pyth
 its start. The hooks replace functions of PyTorch. They are installed only when the script imports
 PyTorch itself, because it may set environment variables before that.
 
-The trainers of `weightmesh run --ranks` get this folder too, for the one hook in loopback_store.py.
+The trainers of `weightmesh run --ranks` get this folder too, which keeps their ports private.
 """
 
 from __future__ import annotations
@@ -42,6 +42,14 @@ def _install_hooks(torch: ModuleType) -> None:
     importlib.import_module("weightmesh.ddp.hooks").install()
 
 
+def _make_ports_private(torch: ModuleType) -> None:
+    """Lets only this user connect to PyTorch's ports on loopback (src/ranks/private_ports.cc)."""
+    import ctypes  # PyTorch has imported it already, and other programs need not pay for it
+
+    if error := ctypes.CDLL(os.environ["WEIGHTMESH_RANK_LIBRARY"]).weightmesh_make_ports_private():
+        raise OSError(error, f"cannot keep other users out of PyTorch's ports: {os.strerror(error)}")
+
+
 def _run_next_sitecustomize() -> None:
     """Runs the sitecustomize of the system or the user, which this file hides."""
     sys.path[:] = [each for each in sys.path if each != os.path.dirname(__file__)]
@@ -50,9 +58,11 @@ def _run_next_sitecustomize() -> None:
         _load(spec)
 
 
+_after_import = _load_file("_weightmesh_imports", "imports.py").after_import
+if "WEIGHTMESH_RANK_LIBRARY" in os.environ:
+    _after_import("torch", _make_ports_private)
 if "WEIGHTMESH_DDP_FOLDER" in os.environ:  # the agent sets it for its ranks
-    _load_file("_weightmesh_imports", "imports.py").after_import("torch", _install_hooks)
+    _after_import("torch", _install_hooks)
 elif "WEIGHTMESH_STORE_PORT" in os.environ:  # the launcher sets it for --ranks
-    _store = _load_file("_weightmesh_store", "boot/loopback_store.py")
-    _load_file("_weightmesh_imports", "imports.py").after_import("torch", _store.install)
+    _after_import("torch", _load_file("_weightmesh_store", "boot/loopback_store.py").install)
 _run_next_sitecustomize()
