@@ -5,6 +5,7 @@
 add_library(weightmesh_client_objects OBJECT
   src/api/course_calls.cc
   src/api/course_functions.cc
+  src/api/dealer_functions.cc
   src/api/handle_table.cc
   src/api/name_functions.cc
   src/api/outer_calls.cc
@@ -30,6 +31,9 @@ add_library(weightmesh_client_objects OBJECT
   src/course/step_tracker.cc
   src/course/sync_planner.cc
   src/course/whole_model_planner.cc
+  src/dealing/codec.cc
+  src/dealing/dealer.cc
+  src/dealing/table.cc
   src/entry/catch_up.cc
   src/entry/first_copy.cc
   src/entry/join_fetcher.cc

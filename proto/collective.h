@@ -15,7 +15,9 @@
 // ids and asking for their old ranks. In an *elastic* job (--nnodes MIN:MAX) that new world has the
 // machines that are there.
 //
-// The loss of a machine ends the world with the answer kLost, unless the job *keeps going*.
+// The loss of a machine ends the world with the answer kLost, unless the job *keeps going* without
+// its data, or *deals* its work to the others. A job that deals keeps its size: its worlds always
+// have MAX node ranks, of which some may be *vacant*.
 //
 // The name of a machine's replica begins with "RANK-NAME/". RANK has as many digits as the highest
 // node rank, and NAME is the value of kEnter. By that the daemon matches replicas with members.
@@ -79,6 +81,8 @@ struct MemberPosition {
   uint64_t machines_max = 0;     // its MAX
   uint64_t machines_needed = 0;  // for the next world, if that is more than machines_min
   uint64_t last_generation = 0;  // of the world that it has left for a restart; 0: none
+  uint64_t keeps_size = 0;       // 1: the job's worlds have machines_max node ranks
+  uint64_t vacancies = 0;        // this world has begun without its last so many node ranks
   uint64_t node_rank = kNone;    // only a request while `generation` is 0
   uint64_t generation = 0;       // the id of the machine that started this world; 0: no rank yet
   uint64_t tenure = 0;           // if two machines have one node rank, the higher tenure keeps it
@@ -90,9 +94,11 @@ struct MemberPosition {
 
   bool has_rank() const { return generation != 0; }
   bool is_elastic() const { return machines_min != 0 && machines_min < machines_max; }
+  uint64_t founders() const { return machines - vacancies; }
   bool IsValid() const {
-    return id != 0 && machines >= 1 && machines <= machines_max && machines_max <= kMachinesMax &&
-           machines_min <= machines_max && machines_needed <= machines_max &&
+    return id != 0 && vacancies < machines && machines >= 1 && machines <= machines_max &&
+           machines_max <= kMachinesMax && machines_min <= machines_max &&
+           machines_needed <= machines_max &&
            (node_rank < machines || (node_rank == kNone && !has_rank())) &&
            // The limit is a power of two, so the OR is below it exactly if all four are.
            (count | step | reached_barrier | passed_barrier) < kCountMax;
@@ -109,6 +115,20 @@ enum class RequestType : uint64_t {
   kFinish = 6,   // the script has ended. Waits for the machines that end at the same step.
 };
 
+// Of the whole job, counted in whole micro-batches.
+struct SampleCounts {
+  uint64_t read = 0;
+  uint64_t repeated = 0;  // those that were read twice
+  uint64_t unread = 0;    // those that torchrun would have read by now, and the job has not
+  friend bool operator==(const SampleCounts&, const SampleCounts&) = default;
+};
+
+// How far a machine of a job that deals has come. These steps are counted as by its Trainer.
+struct DealtWork {
+  uint64_t dealt_step = 0;   // the first one for which it has not taken its batches
+  uint64_t synced_step = 0;  // its training before this one is in the shared model
+};
+
 struct RequestOptions {
   RequestType type = RequestType::kEnter;
   Key key = {};
@@ -121,6 +141,10 @@ struct RequestOptions {
   uint64_t restarts = 0;     // the loop is restartable, unless it has join info
   uint64_t keeps_going = 0;  // it trains on without a lost machine
   uint64_t needs_all = 0;    // it cannot resume with another world size
+  uint64_t deals = 0;        // the other machines can take over a machine's work
+  // For a loop that deals:
+  DealtWork work = {};
+  SampleCounts samples = {};
   // What the agent knows of its machine:
   uint64_t first_rank = 0;     // the global rank of its first process
   uint64_t ranks = 0;          // --nproc-per-node; 0: not known yet
@@ -154,12 +178,21 @@ enum class Recovery : uint64_t {
   kSaveAndFail = 0,
   kSaveAndRestart = 1,  // the next world may never come, or has no checkpoint to resume from
   kRestart = 2,
+  kJoinAgain = 3,  // the job goes on, and this machine enters it like a new one
 };
 
 // Asks two agents to copy the checkpoint of `step` from node rank 0 to the node rank `keeper`.
 struct BackupOrder {
   uint64_t step = 0;  // 0: there is nothing to copy
   uint64_t keeper = 0;
+};
+
+// What a daemon knows of the present or the last holder of a node rank.
+struct MachineProgress {
+  uint64_t trains = 0;  // 1: it is among the `present`
+  uint64_t step_us = 0;
+  uint64_t synced_step = 0;  // these two are as in DealtWork
+  uint64_t dealt_step = 0;
 };
 
 struct Answer {
@@ -170,9 +203,11 @@ struct Answer {
   std::string text = {};
   std::map<uint32_t, std::string> values = {};  // by node rank
   // The loop is restartable, and a better world could begin if all present machines entered again.
+  // A loop that deals must do so at once.
   bool may_restart = false;
   Recovery recovery = Recovery::kSaveAndFail;
   BackupOrder backup = {};
+  std::vector<MachineProgress> machines = {};  // by node rank, if the loop deals
 };
 
 // Each struct is sent as a byte string with its length. Fields that the sender leaves off its end
@@ -210,6 +245,8 @@ inline std::string Encode(const Answer& answer) {
   writer.U64(static_cast<uint64_t>(answer.recovery));
   writer.U64(answer.backup.step);
   writer.U64(answer.backup.keeper);
+  writer.Text({reinterpret_cast<const char*>(answer.machines.data()),
+               answer.machines.size() * sizeof(MachineProgress)});
   return writer.Take();
 }
 

@@ -45,11 +45,12 @@ std::string Headline(const v1::RunProgress& run) {
   return text;
 }
 
-// The checkpoint, the lost machines, and the current or past problems (*incidents*) other than the
-// main bottleneck.
+// The checkpoint, the samples, the lost machines, and the current or past problems (*incidents*)
+// other than the main bottleneck.
 std::string OtherFindings(const v1::RunProgress& run) {
   std::string text;
   if (run.has_checkpoint()) text += AsLine("  " + run.checkpoint().finding());
+  if (run.has_samples()) text += AsLine("  " + run.samples().finding());
   for (const v1::LostMachine& lost : run.lost_machines()) text += AsLine("  " + lost.finding());
   const v1::Bottleneck& shown = run.bottleneck();
   for (const v1::Incident& incident : run.incidents()) {

@@ -24,6 +24,7 @@ add_library(weightmesh_core STATIC
   collective/restart_plan.cc
   collective/step_barrier.cc
   collective/straggler_detector.cc
+  collective/takeover_rules.cc
   consensus/exact_agreement.cc
   consensus/exact_agreement_meeting.cc
   consensus/head_start.cc
@@ -71,6 +72,7 @@ add_library(weightmesh_core STATIC
   paths/routes.cc
   progress/bottleneck.cc
   progress/checkpoint_safety.cc
+  progress/sample_counts.cc
   progress/incident_log.cc
   progress/link_load_meter.cc
   progress/lost_machine_log.cc

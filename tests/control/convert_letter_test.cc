@@ -50,6 +50,12 @@ v1::Letter SampleMessage(const char* more = "") {
                                keeps_going: true
                                has_succeeded: true
                                lost_seat: 4
+                               keeps_size: true
+                               vacancies: 1
+                               deals: true
+                               dealt_step: 22
+                               synced_step: 23
+                               dropped: [ 24, 25 ]
                                waits {
                                  key { count: 1 purpose: 2 step: 3 }
                                  passed_gate: 4

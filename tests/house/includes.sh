@@ -137,6 +137,7 @@ client_room base
 client_room link
 client_room weights
 client_room course '"client/include/weightmesh/(course|saving)\.h"'
+client_room dealing
 client_room ranks '<netinet/in\.h>'
 client_room gpu '<cuda\.h>' '"client/src/weights/[a-z_]+\.h"' '"cuda/[a-z_]+\.h"'
 # Each of these may include only the rooms before it, and those above.

@@ -14,12 +14,14 @@
 
 #include "daemon/core/base/hash.h"
 #include "daemon/core/collective/remote_members.h"
+#include "daemon/core/collective/step_barrier.h"
 #include "tests/sim/world/scripted_agent.h"
 #include "tests/testing/environment.h"
 
 namespace weightmesh::collective::fleet_test {
 namespace {
 
+using ::testing::Contains;
 using ::testing::ElementsAre;
 using ::testing::HasSubstr;
 
@@ -117,6 +119,10 @@ class Fleet {
   }
   void EnterAgain(uint32_t node) {
     const ScriptedAgent& former = *on[node];
+    if (former.last.type == AnswerType::kLost && former.last.recovery == Recovery::kJoinAgain) {
+      Add(node);
+      return;
+    }
     Enter(node, former.position.node_rank, former.script, former.position);
   }
   // The ranks agree on such a restart by a gather, and then leave together.
@@ -309,6 +315,132 @@ TEST(SimFleet, TheNextRankIsToldToKeepACopyOfTheCheckpoint) {
   }
   fleet.RunFor(absl::Seconds(1));
   EXPECT_EQ(fleet.on[0]->last.backup.step, 0);
+}
+
+// A Trainer whose work can be dealt. With `machines_min` 0 the job has a fixed size.
+Script Dealt(uint64_t machines_min, uint64_t machines_max) {
+  Script script = kFixed;
+  script.machines = machines_max;
+  script.machines_min = machines_min;
+  script.deals = script.is_joinable = true;
+  return script;
+}
+
+TEST(SimFleet, AJobThatDealsGoesOnAfterALossAndTakesInAReplacement) {
+  Fleet fleet(Dealt(0, 4), 4);
+  fleet.RunFor(absl::Seconds(10));
+  const ScriptedAgent &first = *fleet.on[0], &lost = *fleet.on[2];
+  fleet.KillMachine(2);
+  fleet.RunFor(kAbsentAfter + absl::Seconds(3));
+  EXPECT_THAT(fleet.TrainingWorlds(), ElementsAre(4));
+  const MachineProgress& known = first.last.machines.at(lost.position.node_rank);
+  EXPECT_EQ(known.trains, 0);
+  EXPECT_LE(known.synced_step, lost.step / 2) << "a later step would leave batches unread";
+  EXPECT_GE(known.synced_step + kLeadSteps, lost.step / 2);
+  const ScriptedAgent& replacement = fleet.Add(4);
+  fleet.RunFor(absl::Seconds(8));
+  EXPECT_EQ(replacement.position.node_rank, lost.position.node_rank);
+  EXPECT_THAT(first.present, ElementsAre(0, 1, 2, 3));
+  EXPECT_FALSE(first.is_over) << "nobody has restarted";
+}
+
+TEST(SimFleet, AJobThatDealsStartsWithVacanciesAndPausesBelowItsMinimum) {
+  Fleet fleet(Dealt(2, 5), 2);
+  fleet.RunFor(absl::Minutes(1));
+  EXPECT_THAT(fleet.TrainingWorlds(), ElementsAre(5));
+  EXPECT_THAT(fleet.on[0]->present, ElementsAre(0, 1));
+  fleet.Add(2);
+  fleet.RunFor(absl::Seconds(8));
+  EXPECT_THAT(fleet.on[0]->present, ElementsAre(0, 1, 2));
+  for (const uint32_t node : {1, 2}) fleet.on[node]->Kill();
+  fleet.RunFor(absl::Minutes(1));
+  EXPECT_THAT(fleet.TrainingWorlds(), ElementsAre());
+  fleet.Add(3);
+  fleet.RunFor(absl::Seconds(10));
+  EXPECT_THAT(fleet.TrainingWorlds(), ElementsAre(5));
+  for (const ScriptedAgent& agent : fleet.agents)
+    EXPECT_TRUE(agent.step == 0 || agent.position.machines == 5);
+}
+
+TEST(SimFleet, AJobThatDealsRestartsToGiveRank0ToTheNextMachine) {
+  Fleet fleet(Dealt(0, 3), 3);
+  fleet.RunFor(absl::Seconds(5));
+  const uint32_t keeper = fleet.on[1]->position.node_rank == 1 ? 1 : 2;
+  fleet.KillMachine(0);
+  fleet.RunFor(absl::Seconds(25));
+  EXPECT_THAT(fleet.TrainingWorlds(), ElementsAre(3));
+  EXPECT_EQ(fleet.on[keeper]->position.node_rank, 0);
+  EXPECT_THAT(fleet.on[keeper]->present, ElementsAre(0, 1));
+}
+
+TEST(SimFleet, AMachineWhoseWorkWasTakenOverJoinsAnewAndReplaysNoStep) {
+  Script script = Dealt(0, 3);
+  script.gathers_every = 0;
+  Fleet fleet(script, 3);
+  fleet.RunFor(absl::Seconds(5));
+  const ScriptedAgent &first = *fleet.on[0], &silent = *fleet.on[2];
+  fleet.CutOff({2});
+  fleet.RunFor(kTakenOverAfter + absl::Seconds(15));
+  const uint64_t stalled_at = silent.step, others_at = first.step;
+  EXPECT_GT(others_at, stalled_at + 50);
+  fleet.CutOff({});
+  fleet.RunFor(absl::Seconds(30));
+  EXPECT_EQ(silent.last.recovery, Recovery::kJoinAgain);
+  EXPECT_EQ(silent.step, stalled_at);
+  EXPECT_GT(fleet.on[2]->position.first_barrier, others_at);
+  EXPECT_THAT(first.present, ElementsAre(0, 1, 2));
+}
+
+TEST(SimFleet, OnlyOneSideOfAPartitionTakesOver) {
+  for (const std::set<uint32_t>& side : {std::set<uint32_t>{0}, {0, 1}, {2, 3}, {3}}) {
+    Script script = Dealt(0, 4);
+    script.restarts = true;
+    Fleet fleet(script, 4);
+    fleet.RunFor(absl::Seconds(5));
+    fleet.CutOff(side);
+    fleet.RunFor(absl::Minutes(3));
+    const auto has_rank = [](const auto& each) { return each.second->position.has_rank(); };
+    EXPECT_THAT(fleet.TrainingWorlds(), ElementsAre(4));
+    EXPECT_EQ(std::ranges::count_if(fleet.on, has_rank), side.size() == 1 ? 3 : 2);
+    fleet.CutOff({});
+    fleet.RunFor(absl::Minutes(2));
+    EXPECT_THAT(fleet.on[0]->present, ElementsAre(0, 1, 2, 3));
+  }
+}
+
+TEST(SimFleet, AJobThatDealsOutlivesAnyChurnInOneWorld) {
+  for (uint64_t seed = TestSeed();
+       seed < TestSeed() + FromEnvironment("WEIGHTMESH_COLLECTIVE_SEEDS", 20); ++seed) {
+    SCOPED_TRACE(seed);
+    CounterRng random(seed);
+    Script script = Dealt(1, 6);
+    script.is_joinable = seed % 3 != 0;
+    Fleet fleet(script, 6, seed);
+    fleet.sim.Disorder(absl::Milliseconds(100), 0.1);
+    fleet.RunFor(absl::Seconds(10));
+    const auto is_alive = [](const auto& each) { return !each.second->is_over; };
+    const auto trains = [](const auto& each) {
+      return !each.second->is_over && each.second->step > 0;
+    };
+    for (int event = 0; event < 12; ++event) {
+      const auto node = static_cast<uint32_t>(random.Below(6));
+      if (fleet.on[node]->is_over) {
+        fleet.Add(node);
+      } else if (std::ranges::count_if(fleet.on, trains) > 1) {
+        random.Below(2) == 0 ? fleet.KillMachine(node) : fleet.on[node]->Kill();
+      }
+      fleet.RunFor(absl::Milliseconds(250 + random.Below(20'000)));
+      ASSERT_LE(fleet.TrainingWorlds().size(), 1);
+      fleet.RunFor(absl::Milliseconds(250));
+    }
+    fleet.RunFor(absl::Minutes(2));
+    EXPECT_THAT(fleet.TrainingWorlds(), ElementsAre(6));
+    for (const auto& [node, agent] : fleet.on) {
+      if (agent->is_over) continue;
+      EXPECT_EQ(agent->present.size(), std::ranges::count_if(fleet.on, is_alive));
+      EXPECT_THAT(agent->present, Contains(0));
+    }
+  }
 }
 
 // Machines crash, die and come at random, also while the job restarts.

@@ -417,6 +417,7 @@ Status GlobalStream::Show(const Weights& weights, bool is_shown) {
 // Fills in the statistics for the trainer.
 void GlobalStream::Describe(weightmesh_totals* totals) {
   totals->local_steps = std::lround(updater_->schedule().local_steps());
+  totals->unsynced_steps = std::lround(updater_->schedule().UnsyncedSteps());
   totals->bits = updater_->schedule().bits();
   if (worker_ == nullptr) return;
   const auto lock = worker_->Lock();

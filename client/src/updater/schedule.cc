@@ -99,6 +99,13 @@ void Schedule::Restart(uint64_t step) {
   now_ = 0;
 }
 
+double Schedule::UnsyncedSteps() const {
+  double oldest = now_;
+  for (uint32_t segment = 0; segment < layout_.count(); ++segment)
+    oldest = std::min(oldest, queue_.Of(segment).settled_at);
+  return now_ - oldest;
+}
+
 // The bytes that one exchange of all segments puts on the busiest link, in each direction. That
 // replica sends one update of each segment that it does not own, and an outer step to each other
 // replica for each segment that it owns. The result is cached until the owners change.
@@ -247,6 +254,7 @@ void Schedule::RefreshEntry(Protocol& protocol, uint32_t segment) {
   const double free_at = std::min(now_ - 1, timing.sent_at + interval_max_ - interval_);
   queue_.Set(segment, {.sent_at = timing.sent_at,
                        .free_at = std::max(timing.sent_at, free_at),
+                       .settled_at = timing.sent_at,
                        .is_open = false,
                        .is_first = false});
 }
@@ -287,7 +295,11 @@ std::vector<uint32_t> Schedule::TakeDue(Protocol& protocol) {
           std::min<uint64_t>(intervals_measured_, std::max(layout_.count(), 8U));
       local_steps_ += (steps - local_steps_) / static_cast<double>(samples);
     }
-    queue_.Set(segment, {.sent_at = now_, .free_at = now_, .is_open = true, .is_first = false});
+    queue_.Set(segment, {.sent_at = now_,
+                         .free_at = now_,
+                         .settled_at = timing.settled_at,
+                         .is_open = true,
+                         .is_first = false});
     taken_.push_back(segment);
   }
   return taken_;

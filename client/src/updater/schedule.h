@@ -70,6 +70,8 @@ class Schedule {
   // The least steps between two updates of a segment, and the measured mean.
   double interval() const { return interval_; }
   double local_steps() const { return local_steps_; }
+  // The last steps whose training some segment of the global model still lacks.
+  double UnsyncedSteps() const;
   // The intervals that the cost of encoding and the user's bandwidth limit would each require.
   double encoding_steps() const { return encoding_steps_; }
   double cap_steps() const { return cap_steps_; }

@@ -30,10 +30,11 @@
 namespace weightmesh::client::global {
 
 struct SegmentTiming {
-  double sent_at = 0;    // when its last update was sent
-  double free_at = 0;    // the sync interval counts from here
-  bool is_open = false;  // that update still waits for its step
-  bool is_first = true;  // it has never sent an update
+  double sent_at = 0;     // when its last update was sent
+  double free_at = 0;     // the sync interval counts from here
+  double settled_at = 0;  // when the last update that has got its step was sent
+  bool is_open = false;   // its last update still waits for its step
+  bool is_first = true;   // it has never sent an update
 };
 
 class UpdateQueue {

@@ -77,6 +77,13 @@ v1::Progress ToProto(const std::vector<RunProgress>& runs, bool with_curve) {
       checkpoint.set_safe_step(run.checkpoint.safe_step);
       checkpoint.set_finding(run.checkpoint.finding);
     }
+    if (!run.samples.finding.empty()) {
+      v1::SampleCounts& samples = *row.mutable_samples();
+      samples.set_read(run.samples.counts.read);
+      samples.set_repeated(run.samples.counts.repeated);
+      samples.set_skipped(run.samples.counts.unread);
+      samples.set_finding(run.samples.finding);
+    }
     if (!with_curve) continue;
     for (const LossPoint& point : run.curve) {
       v1::LossPoint& added = *row.add_curve();

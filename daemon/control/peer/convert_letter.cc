@@ -63,6 +63,12 @@ void Write(const MemberStatus& status, v1::SeatStatus* proto) {
   proto->set_has_succeeded(status.has_succeeded);
   proto->set_keeps_going(status.keeps_going);
   proto->set_lost_seat(status.lost_rank + 1);
+  proto->set_keeps_size(position.keeps_size != 0);
+  proto->set_vacancies(position.vacancies);
+  proto->set_deals(status.deals);
+  proto->set_dealt_step(status.work.dealt_step);
+  proto->set_synced_step(status.work.synced_step);
+  proto->mutable_dropped()->Add(status.dropped.begin(), status.dropped.end());
   // A Wait is an all-gather whose result the member lacks. If a value will not come, the member
   // accepts only the result of the node rank `arbiter`, and `lacks` lists the missing values.
   for (const Wait& wait : status.waits) {
@@ -127,6 +133,8 @@ bool Read(const v1::SeatStatus& proto, MemberStatus* status) {
                           .machines_max = proto.machines_max(),
                           .machines_needed = proto.machines_needed(),
                           .last_generation = proto.last_generation(),
+                          .keeps_size = proto.keeps_size() ? 1U : 0U,
+                          .vacancies = proto.vacancies(),
                           .node_rank = proto.seat() - 1,
                           .generation = proto.generation(),
                           .tenure = proto.tenure(),
@@ -150,14 +158,17 @@ bool Read(const v1::SeatStatus& proto, MemberStatus* status) {
              .was_signalled = proto.was_signalled(),
              .has_succeeded = proto.has_succeeded(),
              .keeps_going = proto.keeps_going(),
-             .lost_rank = proto.lost_seat() - 1};
+             .lost_rank = proto.lost_seat() - 1,
+             .deals = proto.deals(),
+             .work = {proto.dealt_step(), proto.synced_step()},
+             .dropped = {proto.dropped().begin(), proto.dropped().end()}};
   for (const v1::SeatStatus::Wait& row : proto.waits()) {
     if (status->waits.size() == kWaitsMax) return false;
     Wait& wait = status->waits.emplace_back(
         Wait{.key = {}, .passed_barrier = row.passed_gate(), .arbiter = row.arbiter() - 1});
     if (!Read(row.key(), &wait.key) || !Read(row.lacks(), &wait.lacks)) return false;
   }
-  return status->position.IsValid();
+  return status->position.IsValid() && status->dropped.size() <= kOthersMax;
 }
 
 // Appends the note. One of an unknown kind, from a later release, is ignored.

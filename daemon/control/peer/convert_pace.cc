@@ -42,6 +42,9 @@ v1::Pace ToProto(const Pace& pace) {
     ranks.set_step_seconds(pace.ranks.step_seconds);
     ranks.set_have_timed_out(pace.ranks.have_timed_out);
     ranks.set_stored_step(pace.ranks.stored_step);
+    ranks.set_samples_read(pace.ranks.samples.read);
+    ranks.set_samples_repeated(pace.ranks.samples.repeated);
+    ranks.set_samples_unread(pace.ranks.samples.unread);
   }
   if (pace.link_load.has_value()) {
     v1::Pace::LinkLoad& load = *proto.mutable_link_load();
@@ -89,7 +92,9 @@ Pace FromProto(const v1::Pace& proto) {
                     .count = proto.ranks().count(),
                     .step_seconds = number(proto.ranks().step_seconds()),
                     .have_timed_out = proto.ranks().have_timed_out(),
-                    .stored_step = proto.ranks().stored_step()},
+                    .stored_step = proto.ranks().stored_step(),
+                    .samples = {proto.ranks().samples_read(), proto.ranks().samples_repeated(),
+                                proto.ranks().samples_unread()}},
           .link_load = proto.has_link_load() ? std::optional(load) : std::nullopt};
 }
 

@@ -51,11 +51,13 @@ bool SkipsGather(const MemberStatus& own, const Wait& wait) {
          (barrier <= own.position.passed_barrier || barrier < own.position.first_barrier);
 }
 
-// Whether the gather must not go on without absent machines. The first gather waits for all, unless
-// somebody has already passed it. A broadcast waits for a source that may return.
-bool MustWaitForAll(const Key& key, const RequestOptions& request, const RemoteMembers& others) {
+// Whether the gather must not go on without absent machines. The first gather waits for all
+// founders, unless somebody has already passed it. A broadcast waits for a source that may return.
+bool MustWaitForAll(const Key& key, const RequestOptions& request, const MemberPosition& position,
+                    const RemoteMembers& others) {
   if (key != kFirstKey)
     return key == request.key && others.MayReturn(request.source, kBroadcastSourceTimeout);
+  if (position.vacancies != 0 && others.ranked().size() + 1 >= position.founders()) return false;
   return std::ranges::none_of(others.ranked(),
                               [](const auto& each) { return each.second->position().count > 0; });
 }

@@ -17,7 +17,8 @@ inline constexpr Key kFirstKey = {};
 bool SkipsGather(const MemberStatus& own, const Wait& wait);
 
 // Whether the gather must not end yet without an absent machine's value.
-bool MustWaitForAll(const Key& key, const RequestOptions& request, const RemoteMembers& others);
+bool MustWaitForAll(const Key& key, const RequestOptions& request, const MemberPosition& position,
+                    const RemoteMembers& others);
 
 // The earliest gather in which others wait for this machine, and that must come before `request`.
 std::optional<Key> FindGatherToJoinFirst(const RequestOptions& request,

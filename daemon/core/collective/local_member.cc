@@ -33,6 +33,7 @@
 #include "daemon/core/collective/loss_rules.h"
 #include "daemon/core/collective/member_queries.h"
 #include "daemon/core/collective/restart_plan.h"
+#include "daemon/core/collective/takeover_rules.h"
 #include "proto/invariant.h"
 
 namespace weightmesh::collective {
@@ -49,6 +50,10 @@ constexpr absl::Duration kExitBarrierMax = absl::Minutes(5);  // as long as torc
 constexpr absl::Duration kWaitNoticeDelay = absl::Minutes(2);
 // A script that waits for weights within a step peeks once a second. A longer pause ends that wait.
 constexpr absl::Duration kPeekPauseMax = absl::Seconds(3);
+
+Answer JoinAgain(std::string cause) {
+  return {.type = AnswerType::kLost, .text = std::move(cause), .recovery = Recovery::kJoinAgain};
+}
 
 }  // namespace
 
@@ -75,6 +80,7 @@ bool LocalMember::NoteReport(const RequestOptions& options) {
   status_.offered_step = options.offered_step;
   status_.was_signalled = options.was_signalled != 0;
   status_.has_succeeded = options.has_succeeded != 0;
+  status_.work = options.work;
   return steps() != before;
 }
 
@@ -111,13 +117,7 @@ void LocalMember::Take(const Request& request) {
   bool has_news = NoteReport(request_);
   has_news |= std::exchange(status_.hangs, false);
   if (request_.type == RequestType::kBegin) {
-    // A late machine can join the loop if the script has left it the information for that.
-    // Otherwise it makes all machines restart, if the job allows restarts, or is refused.
-    assignment_.join_info = request.value;
-    const Loop unjoinable = request_.restarts != 0 ? Loop::kRestartable : Loop::kPlain;
-    status_.loop = request.value.empty() ? unjoinable : Loop::kJoinable;
-    status_.keeps_going = request_.keeps_going != 0;
-    if (request_.needs_all != 0) status_.position.machines_needed = position().machines_max;
+    BeginLoop(request);
     has_news = true;
   } else if (request_.type == RequestType::kBarrier) {
     status_.position.count = request_.key.count;
@@ -137,6 +137,24 @@ void LocalMember::Take(const Request& request) {
   }
   if (has_news) sender_.Announce(/*is_urgent=*/true);
   Advance();
+}
+
+// A late machine can join the loop if the script has left it the information for that. Otherwise it
+// makes all machines restart, if the job allows that or deals, or is refused.
+void LocalMember::BeginLoop(const Request& request) {
+  assignment_.join_info = request.value;
+  status_.keeps_going = request_.keeps_going != 0;
+  status_.deals = request_.deals != 0;
+  restarts_ = request_.restarts != 0;
+  const Loop unjoinable = restarts_ || status_.deals ? Loop::kRestartable : Loop::kPlain;
+  status_.loop = request.value.empty() ? unjoinable : Loop::kJoinable;
+  MemberPosition& own = status_.position;
+  if (status_.deals) {
+    own.keeps_size = 1;
+    own.machines_needed = 0;
+  } else if (request_.needs_all != 0 || own.keeps_size != 0) {
+    own.machines_needed = own.machines_max;
+  }
 }
 
 void LocalMember::Take(const MemberMessage& message) {
@@ -191,12 +209,12 @@ void LocalMember::Leave() {
 void LocalMember::Advance() {
   if (!status_.has_left) {
     assignment_.Advance(context_->now());
-    const bool may_shrink =
-        position().is_elastic() && context_->now() > requested_at_ + kElasticStartTimeout;
+    const bool may_shrink = (position().is_elastic() || position().keeps_size != 0) &&
+                            context_->now() > requested_at_ + kElasticStartTimeout;
     gathers_.Advance([this](const Wait& wait) { return SkipsGather(status_, wait); },
                      [&](const Key& key) {
                        return !(may_shrink && key == kFirstKey) &&
-                              MustWaitForAll(key, request_, membership_);
+                              MustWaitForAll(key, request_, position(), membership_);
                      });
     barrier_.AnnounceProgress();
   }
@@ -220,10 +238,15 @@ void LocalMember::Advance() {
 
 // Completes the answer with this member's position and the node ranks that train, and emits it.
 void LocalMember::SendAnswer(Answer answer) {
+  // The agent starts again if a machine is missing before the training. After a partition, only one
+  // side may do so.
+  if (position().keeps_size != 0 && position().has_rank() && status_.loop == Loop::kNotBegun)
+    status_.position.machines_needed = HasQuorum(status_, membership_) ? 0 : position().machines / 2 + 1;
   answer.position = position();
   answer.may_restart = MayRestart(status_, membership_);
   answer.backup = OrderBackup(status_, membership_);
   answer.present = TrainingRanks(position(), membership_);
+  if (status_.deals) answer.machines = DescribeMachines(status_, membership_);
   context_->Emit(AnswerAgent{attach_, std::make_shared<const Answer>(std::move(answer))});
 }
 
@@ -240,7 +263,8 @@ ScriptState LocalMember::DescribeScript() const {
                     .count = static_cast<uint32_t>(status_.ranks),
                     .step_seconds = 1e-6F * static_cast<float>(status_.step_us),
                     .have_timed_out = status_.hangs,
-                    .stored_step = status_.stored_step},
+                    .stored_step = status_.stored_step,
+                    .samples = request_.samples},
           .is_waiting = is_waiting,
           .since = is_waiting ? waits_since_ : answered_at_,
           .waited = waited_until_barrier_,
@@ -275,8 +299,8 @@ std::vector<const RemoteMember*> LocalMember::Awaited() const {
     if (request_.type == RequestType::kBarrier) {
       is_awaited = trains && barrier_.MustWaitFor(*other);
     } else if (request_.type == RequestType::kFinish) {
-      const bool may_fail =
-          status_.has_succeeded && NeedsAllMachines(status_) && IsExiting(other->status);
+      const bool may_fail = status_.has_succeeded && (NeedsAllMachines(status_) || status_.deals) &&
+                            IsExiting(other->status);
       const bool has_gone_on = other->position().step > position().step ||
                                (trains && other->position().count > position().count);
       is_awaited = (trains || may_fail) && !has_gone_on;
@@ -292,9 +316,10 @@ std::vector<const RemoteMember*> LocalMember::Awaited() const {
 
 // Returns the answer to the open request, or nothing while it must wait. An empty Answer means go.
 std::optional<Answer> LocalMember::TryAnswer() {
-  if (membership_.is_replaced()) {
-    return Answer{.type = AnswerType::kExcluded,
-                  .text = "another machine has taken this one's ranks while it was cut off"};
+  if (membership_.is_replaced() || membership_.is_dropped()) {
+    const char* const text = "the others have given this machine's ranks up while it was silent";
+    if (position().keeps_size != 0 && !status_.has_finished) return JoinAgain(text);
+    return Answer{.type = AnswerType::kExcluded, .text = text};
   }
   if (request_.type == RequestType::kEnter) return TryAnswerEnter();
   if (request_.type == RequestType::kBegin) return AnswerBegin();
@@ -334,24 +359,35 @@ std::optional<Answer> LocalMember::TryAnswerGather(std::map<uint32_t, std::strin
 // A framework that resumed with another world size would repeat or skip data in silence. Its
 // machine learns only here that the script has one, so a small world has to start again.
 Answer LocalMember::AnswerBegin() {
-  if (position().machines >= position().machines_needed) return {};
+  const MemberPosition& own = position();
+  const uint64_t filled =
+      own.keeps_size != 0 ? TrainingRanks(own, membership_).size() : own.machines;
+  if (status_.deals ? own.machines == own.machines_max : filled >= own.machines_needed) return {};
   return {.type = AnswerType::kLost,
-          .text = absl::StrCat(
-              "the script's Trainer cannot change its world size later, so it needs all ",
-              position().machines_needed, " machines"),
-          .recovery = Recovery::kRestart};
+          .text = status_.deals
+                      ? absl::StrCat("the script's Trainer cannot change its world size later, so "
+                                     "it gets the ranks of all ",
+                                     own.machines_max, " machines")
+                      : absl::StrCat("the script's work cannot be dealt to other machines, so it "
+                                     "needs all ",
+                                     own.machines_needed, " machines"),
+          .recovery =
+              own.step == 0 ? Recovery::kRestart : ChooseRecovery(status_, membership_, restarts_)};
 }
 
 std::optional<Answer> LocalMember::EndForLoss() {
   std::optional<Loss> loss = FindLoss(status_, membership_);
   if (!loss.has_value()) return std::nullopt;
-  if (!HasQuorum(status_, membership_))
-    status_.position.machines_needed = std::max(position().machines_needed, position().machines);
+  if (!HasQuorum(status_, membership_)) {
+    // More than half of all node ranks cannot be on the other side, too.
+    const uint64_t needed = status_.deals ? position().machines / 2 + 1 : position().machines;
+    status_.position.machines_needed = std::max(position().machines_needed, needed);
+  }
   status_.lost_rank = loss->node_rank;
   sender_.Announce(/*is_urgent=*/true);
   return Answer{.type = AnswerType::kLost,
                 .text = std::move(loss->text),
-                .recovery = ChooseRecovery(status_, membership_)};
+                .recovery = ChooseRecovery(status_, membership_, restarts_)};
 }
 
 std::optional<Answer> LocalMember::TryAnswerBarrier() {
@@ -392,7 +428,8 @@ std::optional<Answer> LocalMember::TryAnswerEnter() {
     }
   }
   const absl::Duration waited = now - std::max(requested_at_, others_ran_at_);
-  const bool all_have_entered = position().has_rank() && assignment_.Count() >= position().machines;
+  const bool all_have_entered =
+      position().has_rank() && assignment_.Count() >= position().founders();
   if (waited < kStartTimeout || all_have_entered) return std::nullopt;
   return Answer{
       .type = AnswerType::kRefused,
@@ -422,6 +459,12 @@ std::optional<Answer> LocalMember::TryAnswerJoin() {
   if (std::ranges::none_of(membership_.ranked(), [](const auto& each) {
         return Trains(each.second->status) && each.second->status.loop == Loop::kJoinable;
       })) {
+    const bool has_ended = std::ranges::any_of(membership_.all(), [this](const auto& each) {
+      return each.second.status.has_finished &&
+             each.second.position().generation == position().generation;
+    });
+    if (position().keeps_size != 0 && !has_ended)
+      return JoinAgain("the others have stopped before this machine was ready to train");
     return Answer{.type = AnswerType::kExcluded,
                   .text = "the job has ended before this machine was ready to train"};
   }

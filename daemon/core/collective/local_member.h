@@ -74,6 +74,7 @@ class LocalMember {
   std::string ValidateRequest(const Request& request) const;
   // Copies what the agent reports into the status. Returns whether the others must hear it at once.
   bool NoteReport(const RequestOptions& options);
+  void BeginLoop(const Request& request);
   // Makes all progress that is possible now. Every event ends with it.
   void Advance();
   void SendAnswer(Answer answer);
@@ -110,6 +111,7 @@ class LocalMember {
   StepBarrier barrier_{&status_, &membership_, &sender_};
   StragglerDetector stragglers_;
 
+  bool restarts_ = false;         // the user allows restarts
   RequestOptions request_;        // the last one
   bool has_open_request_ = true;  // a request waits for its answer
   absl::Time requested_at_ = context_->now();

@@ -46,12 +46,28 @@ Loss Describe(uint64_t node_rank, std::string_view name, std::string_view cause)
   return {node_rank, absl::StrCat(std::string(name), " is lost, because ", std::string(cause))};
 }
 
+// A job that deals ends for a machine that is no longer present only if it may not drop that one.
+std::optional<Loss> FindLossWithoutQuorum(const MemberStatus& own, const RemoteMembers& others) {
+  for (const auto& [id, other] : others.all()) {
+    const MemberStatus& status = other.status;
+    if (status.position.generation != own.position.generation || other.is_present() ||
+        status.has_left || status.has_succeeded || others.IsDropped(other)) {
+      continue;
+    }
+    if (HasQuorum(own, others)) break;
+    return Describe(status.position.node_rank, NameOf(status),
+                    "it does not answer, and too few machines are left here to take over");
+  }
+  return std::nullopt;
+}
+
 }  // namespace
 
 std::optional<Loss> FindLoss(const MemberStatus& own, const RemoteMembers& others) {
-  const bool needs_rank_0 = own.keeps_going && own.has_finished;
+  if (own.deals && !own.has_finished) return FindLossWithoutQuorum(own, others);
+  const bool needs_rank_0 = (own.keeps_going || own.deals) && own.has_finished;
   if (!NeedsAllMachines(own) && !needs_rank_0) return std::nullopt;
-  const auto is_needed = [&](uint64_t node_rank) { return !own.keeps_going || node_rank == 0; };
+  const auto is_needed = [&](uint64_t node_rank) { return !needs_rank_0 || node_rank == 0; };
   const auto holders = LastHolders(own.position, others);
   for (const auto& [node_rank, holder] : holders) {
     const std::string_view cause = CauseOfLoss(own.position, *holder);
@@ -68,6 +84,7 @@ std::optional<Loss> FindLoss(const MemberStatus& own, const RemoteMembers& other
   }
   for (const auto& [node_rank, holder] : holders) {
     const uint64_t lost = holder->status.lost_rank;
+    if (own.deals && lost != 0) continue;
     if (lost == own.position.node_rank)
       return Loss{lost,
                   absl::StrCat(NameOf(holder->status), " has given up waiting for this machine")};
@@ -82,6 +99,7 @@ bool HasQuorum(const MemberStatus& own, const RemoteMembers& others) {
   std::set<uint64_t> here = {own.position.node_rank};
   std::set<uint64_t> silent(others.vanished().begin(), others.vanished().end());
   for (const auto& [node_rank, holder] : LastHolders(own.position, others)) {
+    if (others.IsDropped(*holder)) continue;
     // It may already have left for the restart.
     const bool is_restarting = holder->status.has_left && holder->status.lost_rank != kNone;
     if (is_restarting || (others.Answers(*holder) && !holder->status.hangs)) {
@@ -94,8 +112,8 @@ bool HasQuorum(const MemberStatus& own, const RemoteMembers& others) {
          (here.size() == silent.size() && *here.begin() < *silent.begin());
 }
 
-Recovery ChooseRecovery(const MemberStatus& own, const RemoteMembers& others) {
-  if (own.loop != Loop::kRestartable || own.keeps_going) return Recovery::kSaveAndFail;
+Recovery ChooseRecovery(const MemberStatus& own, const RemoteMembers& others, bool restarts) {
+  if (!restarts || own.keeps_going) return Recovery::kSaveAndFail;
   // Writing the model takes long, so it is left out if the job goes on from a checkpoint at once.
   const NextWorld next = PlanNextWorld(own, others);
   return next.missing == 0 && next.stored_step > 0 ? Recovery::kRestart : Recovery::kSaveAndRestart;

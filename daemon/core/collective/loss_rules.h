@@ -1,7 +1,7 @@
 // Decides when the loss of a machine ends a `weightmesh run --ddp` job's *world* (one start of the
-// script on all machines), and what follows. No value can stand in for a lost rank, and nobody else
-// reads its data. So only a job that the user has told to keep going trains on. All are pure
-// functions of the machines' statuses.
+// script on all machines), and what follows. No value can stand in for a lost rank, so a job trains
+// on only if it deals that rank's work to the others, or if the user has told it to keep going. All
+// are pure functions of the machines' statuses.
 #pragma once
 
 #include <cstdint>
@@ -17,15 +17,16 @@ struct Loss {
   std::string text;  // names the machine and the cause, for the user
 };
 
-// The loss that ends this machine's script, if there is one. A job that keeps going ends only at
-// its finish, and only without rank 0, because the script's files are then missing.
+// The loss that ends this machine's script, if there is one. A job that deals or keeps going ends
+// at its finish if it lacks rank 0, because the script's files are then missing. One that deals
+// also ends without a quorum.
 std::optional<Loss> FindLoss(const MemberStatus& own, const RemoteMembers& others);
 
 // Whether this machine's side may go on with fewer machines. Those that are only silent may be
 // doing the same, so it needs most of the living ones, or half of them with the lowest rank.
 bool HasQuorum(const MemberStatus& own, const RemoteMembers& others);
 
-// What this machine's agent does after a loss.
-Recovery ChooseRecovery(const MemberStatus& own, const RemoteMembers& others);
+// What this machine's agent does after a loss. `restarts` says that the user allows restarts.
+Recovery ChooseRecovery(const MemberStatus& own, const RemoteMembers& others, bool restarts);
 
 }  // namespace weightmesh::collective

@@ -19,7 +19,7 @@ inline bool Trains(const MemberStatus& status) {
 
 // Whether the machine's script is in a loop that the loss of another machine ends.
 inline bool NeedsAllMachines(const MemberStatus& status) {
-  return status.loop != Loop::kNotBegun && !status.keeps_going;
+  return status.loop != Loop::kNotBegun && !status.keeps_going && !status.deals;
 }
 
 // Whether that machine's script is exiting, and may still do so with an error.
@@ -44,7 +44,8 @@ inline bool SizesMatch(const MemberPosition& one, const MemberPosition& another)
 inline std::vector<const RemoteMember*> RankHolders(const RemoteMembers& others) {
   std::vector<const RemoteMember*> found;
   for (const auto& [id, other] : others.all()) {
-    if (other.is_present() && other.position().has_rank()) found.push_back(&other);
+    if (other.is_present() && other.position().has_rank() && !others.IsDropped(other))
+      found.push_back(&other);
   }
   return found;
 }
@@ -63,10 +64,12 @@ inline std::vector<uint32_t> TrainingRanks(const MemberPosition& own, const Remo
   if (own.has_rank()) training.insert(own.node_rank);
   for (const auto& [id, other] : others.all()) {
     const MemberPosition& theirs = other.position();
-    if (!theirs.has_rank() || theirs.generation != own.generation) continue;
+    if (!theirs.has_rank() || theirs.generation != own.generation || others.IsDropped(other))
+      continue;
     // A finished machine counts up to its last step. One that has ended for another's loss counts,
     // too, so that all survivors agree on which of them saves the model.
-    const bool is_alive = other.is_present() || other.status.lost_rank != kNone;
+    const bool is_alive =
+        other.is_present() || (other.status.lost_rank != kNone && !other.status.deals);
     const bool is_there =
         other.status.has_finished ? theirs.step >= own.step : is_alive && !other.status.hangs;
     const bool has_begun = theirs.first_barrier <= std::max(own.passed_barrier, own.first_barrier);

@@ -98,6 +98,8 @@ void RankAssignment::TakeRank(const MemberPosition& host, const Grant& grant) {
   position.generation = host.generation;
   position.machines = host.machines;
   position.machines_min = host.machines_min;
+  position.keeps_size = host.keeps_size;
+  position.vacancies = host.vacancies;
   position.machines_needed = 0;
   position.node_rank = grant.node_rank;
   position.tenure = grant.tenure;
@@ -121,7 +123,7 @@ void RankAssignment::Take(const RemoteMember& from, const Grant& grant) {
 // cut off from the job.
 bool RankAssignment::MayStartWorld(const NextWorld& next, absl::Time now) const {
   if (next.rank_0 != &own_ || next.present < next.needed || !next.has_known_machine) return false;
-  if (next.machines == own_.position.machines_max && own_.position.node_rank == 0) return true;
+  if (next.present >= own_.position.machines_max && own_.position.node_rank == 0) return true;
   const bool job_may_train = std::ranges::any_of(membership_.all(), [](const auto& each) {
     const RemoteMember& other = each.second;
     return other.position().has_rank() && !other.status.has_left && !other.is_daemon_gone;
@@ -155,9 +157,12 @@ void RankAssignment::AdvanceCandidate(absl::Time now) {
   if (std::exchange(last_present_, next.present) != next.present) last_change_at_ = now;
   if (!MayStartWorld(next, now)) return;
   // The founder's own id names the new world, and an empty Grant gives it rank 0.
-  TakeRank(
-      {.machines = next.machines, .machines_min = next.machines_min, .generation = position.id},
-      {});
+  TakeRank({.machines = next.machines,
+            .machines_min = next.machines_min,
+            .keeps_size = next.keeps_size ? 1U : 0U,
+            .vacancies = next.vacancies,
+            .generation = position.id},
+           {});
 }
 
 // A candidate may start a world. A holder grants the free ranks if it is the host.
@@ -207,7 +212,7 @@ std::optional<Answer> RankAssignment::WhyNoRankIsFree() const {
     // A silent machine may be the one that this one is to replace.
     if (Trains(holder->status) && membership_.Answers(*holder))
       taken.insert(holder->position().node_rank);
-    is_elastic |= holder->position().is_elastic();
+    is_elastic |= holder->position().is_elastic() || holder->position().keeps_size != 0;
   }
   if (taken.size() == position.machines_max) {
     return Answer{.type = AnswerType::kExcluded,

@@ -58,11 +58,15 @@ void RankGranter::GrantRanks(std::vector<const RemoteMember*> candidates,
     if (!offers_.contains(id)) {
       while (taken.contains(next)) ++next;
       // In an elastic job a request only sets the order, because the ranks must have no gaps.
-      uint64_t node_rank = position.is_elastic() ? kNone : candidate->position().node_rank;
+      uint64_t node_rank = candidate->position().node_rank;
+      if (position.keeps_size != 0 ? !grant.is_late || node_rank == 0 || taken.contains(node_rank)
+                                   : position.is_elastic()) {
+        node_rank = kNone;
+      }
       if (node_rank == kNone) {
-        if (next < position.machines) {
+        if (next < (grant.is_late ? position.machines : position.founders())) {
           node_rank = next;
-        } else if (grant.is_late) {
+        } else if (grant.is_late && !own_.deals) {  // a job that deals restarts for rank 0
           node_rank = 0;
         }
       }

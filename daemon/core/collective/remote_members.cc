@@ -17,13 +17,13 @@
 #include <tuple>
 #include <utility>
 
+#include "daemon/core/collective/loss_rules.h"
 #include "daemon/core/collective/member_queries.h"
+#include "daemon/core/collective/takeover_rules.h"
 
 namespace weightmesh::collective {
 namespace {
 
-// Bounds the table. It leaves room for the absent members of a few restarts.
-constexpr size_t kOthersMax = 4 * kMachinesMax;
 // How long gathers wait for a machine that is known to have a rank, but has not been heard from.
 constexpr absl::Duration kExpectedFor = absl::Seconds(30);
 // How long an absent member is remembered, so that its late messages are recognized as old.
@@ -66,8 +66,27 @@ const RemoteMember* RemoteMembers::Receive(const MemberMessage& message) {
     if (message.to == 0) SetPresent(other, /*is_present=*/false);
     SetPresent(other, !other.status.has_left);
   }
-  if (listing_key() != before) ListRanked();
+  const bool is_trusted = position.generation == own_.position.generation && !IsDropped(other);
+  if (is_trusted) is_dropped_ |= std::ranges::count(other.status.dropped, own_.position.id) != 0;
+  const bool has_dropped = is_trusted && Drop(other.status.dropped);
+  if (has_dropped || listing_key() != before) ListRanked();
   return &other;
+}
+
+bool RemoteMembers::IsDropped(const RemoteMember& other) const {
+  return std::ranges::binary_search(own_.dropped, other.position().id);
+}
+
+bool RemoteMembers::Drop(const std::vector<uint64_t>& ids) {
+  const size_t before = own_.dropped.size();
+  for (const uint64_t id : ids) {
+    const auto place = std::ranges::lower_bound(own_.dropped, id);
+    if (others_.contains(id) && (place == own_.dropped.end() || *place != id))
+      own_.dropped.insert(place, id);
+  }
+  if (own_.dropped.size() == before) return false;
+  sender_->Announce(/*is_urgent=*/true);
+  return true;
 }
 
 // Messages go only to present members, so this also opens or closes the sender's channel.
@@ -89,7 +108,10 @@ void RemoteMembers::Tick() {
       other.answered_at = now;
       other.is_daemon_gone = false;
     } else if (other.is_present()) {
-      other.is_daemon_gone = sender_->IsDaemonGone(other.address());
+      // Another daemon may have taken its address since.
+      const Peer* const peer = context_->mesh().Find(other.node);
+      other.is_daemon_gone |= sender_->IsDaemonGone(other.address()) ||
+                              (peer != nullptr && peer->info.session != other.session);
       sender_->Knock(other.address());
     }
     // Only an answer makes it present again, and not a longer patience.
@@ -103,6 +125,8 @@ void RemoteMembers::Tick() {
                            !ranked_.contains(theirs.node_rank);
     return !is_missed && now > entry.second.answered_at + kAbsentKept;
   });
+  std::erase_if(own_.dropped, [this](uint64_t id) { return !others_.contains(id); });
+  Drop(FindMembersToDrop(own_, *this));
   if (now > expected_until_) vanished_.merge(std::exchange(expected_, {}));
   ListRanked();
   if (!own_.has_left) Greet();
@@ -113,10 +137,14 @@ bool RemoteMembers::Answers(const RemoteMember& other) const {
 }
 
 absl::Duration RemoteMembers::PatienceWith(const RemoteMember& other) const {
-  const bool is_needed = NeedsAllMachines(own_) && !other.status.has_succeeded &&
+  const bool is_needed = (NeedsAllMachines(own_) || own_.deals) && !other.status.has_succeeded &&
                          other.position().generation == own_.position.generation;
-  if (!is_needed) return kAbsentAfter;
-  return other.is_daemon_gone && own_.loop == Loop::kRestartable ? kGoneDaemonAwaited : kLostAfter;
+  if (!is_needed || Answers(other)) return kAbsentAfter;
+  // Nobody can take over from rank 0 without a restart, nor without a quorum.
+  if (own_.deals && other.position().node_rank != 0 && HasQuorum(own_, *this))
+    return other.is_daemon_gone ? kAbsentAfter : kTakenOverAfter;
+  const bool goes_on = own_.deals || own_.loop == Loop::kRestartable;
+  return other.is_daemon_gone && goes_on ? kGoneDaemonAwaited : kLostAfter;
 }
 
 // Greets each daemon once, including this one, by opening a channel to the member id 0 there. A
@@ -157,7 +185,7 @@ void RemoteMembers::ListRanked() {
     if (!own.has_rank() || position.generation != own.generation) continue;
     expected_.erase(position.node_rank);
     vanished_.erase(position.node_rank);
-    if (!other.is_present() || position.machines != own.machines) continue;
+    if (!other.is_present() || IsDropped(other) || position.machines != own.machines) continue;
     if (position.node_rank == own.node_rank) {
       is_replaced_ |= ClaimOf(position) > ClaimOf(own);
       continue;

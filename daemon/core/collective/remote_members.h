@@ -25,6 +25,10 @@ inline constexpr absl::Duration kLostAfter = absl::Minutes(1);
 // starts its daemon again sooner.
 inline constexpr absl::Duration kGoneDaemonAwaited = absl::Seconds(10);
 
+// A job that deals its work takes over that of a silent machine after this time, and at once after
+// kAbsentAfter if its daemon has ended. A mistake costs only that machine's restart.
+inline constexpr absl::Duration kTakenOverAfter = absl::Seconds(15);
+
 struct RemoteMember {
   MemberStatus status;
   NodeId node;             // its daemon
@@ -42,8 +46,8 @@ struct RemoteMember {
 
 class RemoteMembers {
  public:
-  // The pointers must outlive this.
-  RemoteMembers(const MemberStatus* own, NodeContext* context, ReliableSender* sender)
+  // The pointers must outlive this. It keeps own->dropped up to date.
+  RemoteMembers(MemberStatus* own, NodeContext* context, ReliableSender* sender)
       : own_(*own), context_(context), sender_(sender) {}
 
   // Takes in the sender's status, and returns the sender. Returns null if the table is full.
@@ -68,17 +72,23 @@ class RemoteMembers {
   bool MayReturn(uint64_t node_rank, absl::Duration time) const;
   // Whether another machine has been given this one's rank.
   bool is_replaced() const { return is_replaced_; }
+  // Whether the work of that machine, or of this one, has been taken over (takeover_rules.h). Such
+  // a machine still gets messages, which tell it so, but is never ranked again.
+  bool IsDropped(const RemoteMember& other) const;
+  bool is_dropped() const { return is_dropped_; }
 
  private:
   // How long that machine stays present while its daemon is silent.
   absl::Duration PatienceWith(const RemoteMember& other) const;
   void SetPresent(RemoteMember& other, bool is_present);
+  // Adds the known ones of these members to own_.dropped. Returns whether any is new there.
+  bool Drop(const std::vector<uint64_t>& ids);
   // Rebuilds ranked_.
   void ListRanked();
   // Sends this member's status to the daemons that have not had it, so that their members answer.
   void Greet();
 
-  const MemberStatus& own_;
+  MemberStatus& own_;
   NodeContext* const context_;
   ReliableSender* const sender_;
   std::map<uint64_t, RemoteMember> others_;
@@ -89,6 +99,7 @@ class RemoteMembers {
   std::map<NodeId, SessionId> greeted_;  // the daemon processes that were greeted
   uint64_t last_epoch_ = 0;
   bool is_replaced_ = false;
+  bool is_dropped_ = false;
 };
 
 }  // namespace weightmesh::collective

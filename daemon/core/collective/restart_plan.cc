@@ -4,7 +4,7 @@
 //
 // Each machine *requests* the rank that it holds, has held before a restart, or was given by its
 // user. A *fixed* world honours the requests. An *elastic* one has no gaps, so it keeps only their
-// order.
+// order. So does one that keeps its size, whose vacancies come last.
 #include "daemon/core/collective/restart_plan.h"
 
 #include <algorithm>
@@ -37,6 +37,25 @@ std::vector<const MemberStatus*> Participants(const MemberStatus& own,
   return found;
 }
 
+// Only rank 0 runs all of the script, so a job that deals gives that rank to another machine.
+bool MustRestartDeal(const MemberStatus& own, const RemoteMembers& others) {
+  if (!Trains(own) || !others.expected().empty()) return false;
+  const auto trains = [](const auto& each) { return Trains(each.second->status); };
+  const uint64_t holders = 1 + std::ranges::count_if(others.ranked(), trains);
+  const auto waits = [&](const auto& each) {
+    const RemoteMember& other = each.second;
+    return others.Answers(other) && !other.position().has_rank() &&
+           SizesMatch(other.position(), own.position);
+  };
+  const bool is_awaited = own.loop == Loop::kRestartable && holders < own.position.machines &&
+                          std::ranges::any_of(others.all(), waits);
+  // A machine that has finished the same steps is no loss.
+  const std::vector<uint32_t> present = TrainingRanks(own.position, others);
+  const bool has_too_few = own.position.is_elastic() &&
+                           std::max<uint64_t>(holders, present.size()) < own.position.machines_min;
+  return (present.front() != 0 || has_too_few || is_awaited) && HasQuorum(own, others);
+}
+
 }  // namespace
 
 NextWorld PlanNextWorld(const MemberStatus& own, const RemoteMembers& others) {
@@ -54,14 +73,18 @@ NextWorld PlanNextWorld(const MemberStatus& own, const RemoteMembers& others) {
     }
     next.machines_min = std::max(next.machines_min, position.machines_min);
     next.needed = std::max(next.needed, position.machines_needed);
+    next.keeps_size |= position.keeps_size != 0;
     next.is_restart |= position.has_rank() || position.last_generation != 0;
     next.saved_step = std::max(next.saved_step, each->saved_step);
     next.stored_step = std::max(next.stored_step, each->stored_step);
   }
   if (next.machines_min == 0) next.machines_min = machines_max;
-  const bool is_elastic = next.machines_min < machines_max;
-  next.needed = std::max(next.needed, next.machines_min);
-  next.machines = std::min(next.present, machines_max);
+  const bool has_minimum = next.machines_min < machines_max;
+  const bool is_elastic = has_minimum || next.keeps_size;
+  next.needed = std::max(next.needed, is_elastic && !has_minimum ? 1 : next.machines_min);
+  const uint64_t founders = std::min(next.present, machines_max);
+  next.machines = next.keeps_size ? machines_max : founders;
+  next.vacancies = next.machines - founders;
   const uint64_t usable = is_elastic ? next.present : requested_ranks.size() + without_request;
   next.missing = next.needed - std::min(next.needed, usable);
   next.has_known_machine = !requested_ranks.empty();
@@ -77,6 +100,7 @@ NextWorld PlanNextWorld(const MemberStatus& own, const RemoteMembers& others) {
 // All holders must be known and able to leave. Some machine must have a checkpoint, or the progress
 // would be lost.
 bool MayRestart(const MemberStatus& own, const RemoteMembers& others) {
+  if (own.deals) return MustRestartDeal(own, others);
   if (own.loop != Loop::kRestartable) return false;
   const auto can_leave = [&own](const MemberStatus& status) {
     return Trains(status) && status.position.generation == own.position.generation;

@@ -16,6 +16,8 @@ struct NextWorld {
   uint64_t machines_min = 0;  // the job's MIN, which a machine that joins may not have known
   uint64_t needed = 0;        // the fewest with which this world can begin
   uint64_t machines = 0;      // its size
+  bool keeps_size = false;    // that is the job's MAX, however many are there
+  uint64_t vacancies = 0;
   // How many more must come. Two that ask for the same rank of a fixed world count as one.
   uint64_t missing = 0;
   const MemberStatus* rank_0 = nullptr;  // null if all ask for other ranks
@@ -28,7 +30,9 @@ struct NextWorld {
 NextWorld PlanNextWorld(const MemberStatus& own, const RemoteMembers& others);
 
 // Whether the script's loop is restartable, and a better world could begin if all present machines
-// entered again. That is one with more machines, or one that has no absent ranks.
+// entered again. That is one with more machines, or one that has no absent ranks. A loop that deals
+// restarts if it lacks rank 0, if it has fallen below its MIN, or for a machine that cannot join
+// it.
 bool MayRestart(const MemberStatus& own, const RemoteMembers& others);
 
 }  // namespace weightmesh::collective

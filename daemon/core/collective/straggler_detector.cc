@@ -16,6 +16,8 @@ namespace {
 // job kSlowLossMin. Lower values would report passing hiccups.
 constexpr double kSlowFactor = 1.5;
 constexpr absl::Duration kSlowLossMin = absl::Seconds(3);
+// A job that deals needs fewer steps than this to move work away from a slow machine, if it can.
+constexpr uint64_t kStepsOfRedeal = 48;
 
 }  // namespace
 
@@ -30,14 +32,16 @@ std::string StragglerDetector::CheckStep(const MemberStatus& own, const RemoteMe
   const absl::Duration longest = absl::Microseconds(all.back()->step_us);
   const bool is_slow = own.step_us != 0 && longest > kSlowFactor * std::max(usual, kJudgedStepMin);
   lost_to_slowest_ = is_slow ? lost_to_slowest_ + longest - usual : absl::ZeroDuration();
-  if (lost_to_slowest_ < kSlowLossMin) return "";
+  slow_steps_ = is_slow ? slow_steps_ + 1 : 0;
+  if (lost_to_slowest_ < kSlowLossMin || (own.deals && slow_steps_ < kStepsOfRedeal)) return "";
   const bool is_first_report = reported_slow_.insert(all.back()->position.node_rank).second;
   if (!is_first_report) return "";
   return absl::StrCat(NameOf(*all.back()), " is slow, and sets the pace: its step takes ",
                       absl::ToInt64Milliseconds(longest), " ms, and the others' ",
-                      absl::ToInt64Milliseconds(usual),
-                      " ms. Replace it, or port the script to mesh.until, in which a slow "
-                      "machine skips steps");
+                      absl::ToInt64Milliseconds(usual), " ms. Replace it, or ",
+                      own.deals
+                          ? "accumulate gradients over more passes, so that it can make fewer"
+                          : "port the script to mesh.until, in which a slow machine skips steps");
 }
 
 }  // namespace weightmesh::collective

@@ -19,6 +19,7 @@ class StragglerDetector {
 
  private:
   absl::Duration lost_to_slowest_;    // the time that a slow machine has cost in a row of steps
+  uint64_t slow_steps_ = 0;           // the length of that row
   std::set<uint64_t> reported_slow_;  // the node ranks that the user was warned of
 };
 

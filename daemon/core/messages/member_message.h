@@ -26,6 +26,8 @@ constexpr uint32_t kPieceBytes = 8 << 10;
 // An agent has one request at a time, so it waits for few gathers. This bounds what a peer can
 // claim.
 constexpr size_t kWaitsMax = 64;
+// Bounds the members that one knows. It leaves room for the absent ones of a few restarts.
+constexpr size_t kOthersMax = 4 * kMachinesMax;
 
 // How many pieces a value of `bytes` needs. An empty value still takes one.
 constexpr uint32_t PiecesOf(uint32_t bytes) { return (std::max(bytes, 1U) - 1) / kPieceBytes + 1; }
@@ -68,6 +70,9 @@ struct MemberStatus {
   bool has_succeeded = false;
   bool keeps_going = false;    // its loop trains on without a lost machine
   uint64_t lost_rank = kNone;  // its script is ending, because that node rank is lost
+  bool deals = false;          // its loop lets the others take over a machine's work
+  DealtWork work = {};
+  std::vector<uint64_t> dropped = {};  // the ids of the members whose work has been taken over
 };
 
 // A part of one member's value in an all-gather.

@@ -10,6 +10,8 @@
 #include <optional>
 #include <string>
 
+#include "proto/collective.h"
+
 namespace weightmesh {
 
 // Bounds the length of Pace::sources, which travels in every sync.
@@ -30,6 +32,7 @@ struct DdpRanks {
   float step_seconds = 0;       // their usual step, without waits
   bool have_timed_out = false;  // the other machines gave up waiting, and train on without them
   uint64_t stored_step = 0;     // of the script's newest checkpoint that this machine could supply
+  collective::SampleCounts samples = {};  // of the whole job, if it deals its work
   friend bool operator==(const DdpRanks&, const DdpRanks&) = default;
 };
 

@@ -13,6 +13,7 @@
 #include <vector>
 
 #include "daemon/core/base/ids.h"
+#include "proto/collective.h"
 
 namespace weightmesh {
 
@@ -91,6 +92,12 @@ struct CheckpointSafety {
   std::string finding = {};
 };
 
+// How much of its data a Trainer under --ddp has read.
+struct SampleReport {
+  collective::SampleCounts counts = {};
+  std::string finding = {};  // empty if nothing is known
+};
+
 struct RunProgress {
   std::string run_id = {};
   RunPhase phase = RunPhase::kWaiting;
@@ -109,6 +116,7 @@ struct RunProgress {
   std::vector<Incident> incidents = {};         // the longest first
   std::vector<LostMachine> lost_machines = {};  // the earliest first
   CheckpointSafety checkpoint = {};
+  SampleReport samples = {};
 };
 
 }  // namespace weightmesh

@@ -9,10 +9,12 @@
 namespace weightmesh {
 
 CheckpointSafety JudgeCheckpoints(const std::vector<ReplicaFate>& replicas) {
+  const bool has_ended =
+      std::ranges::count(replicas, ReplicaFate::kPresent, &ReplicaFate::state) == 0;
   std::vector<uint64_t> steps;
   for (const ReplicaFate& each : replicas) {
-    if (each.state == ReplicaFate::kPresent && each.ranks.stored_step != 0)
-      steps.push_back(each.ranks.stored_step);
+    const bool counts = each.state == (has_ended ? ReplicaFate::kLeft : ReplicaFate::kPresent);
+    if (counts && each.ranks.stored_step != 0) steps.push_back(each.ranks.stored_step);
   }
   if (steps.empty()) return {};
   std::ranges::sort(steps, std::greater());

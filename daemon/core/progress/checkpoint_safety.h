@@ -9,7 +9,7 @@
 
 namespace weightmesh {
 
-// Counts the machines whose replicas are present.
+// Counts the machines whose replicas are present, or after the run those that have ended well.
 CheckpointSafety JudgeCheckpoints(const std::vector<ReplicaFate>& replicas);
 
 }  // namespace weightmesh

@@ -14,6 +14,7 @@
 #include "daemon/core/progress/bottleneck.h"
 #include "daemon/core/progress/checkpoint_safety.h"
 #include "daemon/core/progress/progress_watch.h"
+#include "daemon/core/progress/sample_counts.h"
 
 namespace weightmesh {
 namespace {
@@ -87,6 +88,7 @@ RunProgress ProgressWatch::Describe(const Run& run) const {
   lost_machines.Update(fates);
   progress.lost_machines = lost_machines.List();
   progress.checkpoint = JudgeCheckpoints(fates);
+  progress.samples = ReportSamples(fates);
   // A run that has ended has no present bottleneck, so its usual one is shown. The same holds at
   // the last step, while replicas still save, unless the others are seen to wait for one machine.
   const bool is_at_end = progress.run_steps != 0 && progress.step >= progress.run_steps;

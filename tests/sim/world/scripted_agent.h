@@ -42,6 +42,7 @@ struct Script {
   bool restarts = false;      // its loop is restartable
   bool keeps_going = true;    // it trains on without a lost machine
   bool needs_all = false;     // it cannot change its world size
+  bool deals = false;         // the others can take over its work
   uint64_t saved_step = 0;    // of its last checkpoint; 0: none
   uint64_t stored_step = 0;   // of the checkpoint on its machine
   uint64_t offered_step = 0;  // of the checkpoint that it wants backed up
@@ -68,6 +69,7 @@ class ScriptedAgent {
                  .machines_max = given.machines,
                  .machines_needed = former.machines_needed,
                  .last_generation = former.generation,
+                 .keeps_size = former.keeps_size,
                  .node_rank = requested_rank},
         sim_(*sim),
         node_(sim->node(node)) {
@@ -185,6 +187,8 @@ class ScriptedAgent {
     options.restarts = script.restarts ? 1 : 0;
     options.keeps_going = script.keeps_going ? 1 : 0;
     options.needs_all = script.needs_all ? 1 : 0;
+    options.deals = script.deals ? 1 : 0;
+    options.work = {.dealt_step = step + 1, .synced_step = step / 2};
     options.saved_step = script.saved_step;
     options.first_rank = position.node_rank * script.ranks;
     options.ranks = script.ranks;

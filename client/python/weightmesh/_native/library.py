@@ -208,7 +208,7 @@ class Totals(Sized):
         ("id invitation lineage shared_step is_awaited is_apart shared_replicas", c_uint64),
         ("local_steps bits owned_parameters updates late_updates repairs", c_uint64),
         ("bytes_sent bytes_received", c_uint64),
-        ("is_from_scratch dropped_updates regime", c_uint64),
+        ("is_from_scratch dropped_updates regime unsynced_steps", c_uint64),
     )
 
 
@@ -290,6 +290,7 @@ _FUNCTIONS = {
     "weightmesh_next_try": [c_uint32, c_uint64, c_uint64, c_uint64, _OTHER],
     "weightmesh_choose_start": [c_void_p, c_size_t, c_uint64, _OTHER, c_void_p],
     "weightmesh_make_ports_private": [],
+    "weightmesh_dealer_free": [c_void_p],  # dealer.py declares its other functions
     "weightmesh_count_steps": [_OTHER, _OTHER, POINTER(c_uint64)],
 }
 # The result types of the functions that return no weightmesh_status.

@@ -51,7 +51,7 @@ from ..launcher.messages import JOB_IS_OVER, Stop, describe_end, say
 from .checkpoint_backup import CheckpointBackup
 from .checkpoint_copy import CheckpointCopy
 from .daemon_client import POLL_SECONDS, DaemonClient, Lost, Op, Sockets
-from .hub import SAVE_MARK, SIGNAL_MARK, Hub, NodeInfo, Restart
+from .hub import SAVE_MARK, SIGNAL_MARK, UNDEALT_MARK, Hub, NodeInfo, Restart
 from .inner_launch import Handover, Workers
 from .job_entry import JobEntry
 from .layout import Layout
@@ -161,7 +161,7 @@ class Agent:
                 restarts, stays_connected = True, self._daemon.has_begun
             except Lost as loss:
                 self._on_loss(loss)
-                restarts, stays_connected = True, self._daemon.has_begun
+                restarts, stays_connected = True, self._daemon.has_begun and not loss.joins_again
             except _Ended as ended:
                 if not self._may_try_again(ended.args[0]):
                     raise
@@ -179,11 +179,19 @@ class Agent:
         """Raises Stop, unless the job goes on with a restart."""
         if self._entry.plan.keeps_going and not loss.restarts:
             raise Stop(f"{loss}. The script's own files lack the training since then")
+        cause = str(loss)
+        if obstacle := read_json(Path(self._folder, UNDEALT_MARK)):
+            cause += f". The others cannot take over its work, because {obstacle}"
         if not loss.restarts:
-            raise Stop(f"{loss}. {_CURES}")
+            raise Stop(f"{cause}. {_CURES}")
         own = self._daemon.membership
-        if (needed := max(own.nnodes_min, own.nnodes_needed)) >= own.nnodes:
-            say(f"{loss}. The script starts again when the job has {needed} machines")
+        if loss.joins_again:
+            say(f"{loss}. The script starts again, to join them")
+            self._entry.forget_place()
+        elif own.keeps_size and not own.nnodes_needed:
+            say(f"{loss}. The script starts again, and the present machines share all work")
+        elif (needed := max(own.nnodes_min, own.nnodes_needed)) >= own.nnodes or own.keeps_size:
+            say(f"{cause}. The script starts again when the job has {needed} machines")
         else:
             say(f"{loss}. The script starts again on the machines that are left")
         self._restarts.add(loss, has_trained=self._daemon.has_begun)

@@ -17,10 +17,10 @@ from __future__ import annotations
 import os
 import time
 from pathlib import Path
-from typing import TYPE_CHECKING, Callable
+from typing import TYPE_CHECKING, Callable, NoReturn
 
 from .._folder import read_json
-from .daemon_client import NONE, Op, Reader, Reply, Request
+from .daemon_client import NONE, Op, Reader, Reply, Request, Work
 from .hub import FOLDER_VARIABLE, SAVE_MARK, NodeInfo, connect_to_hub
 from .keys import Key
 
@@ -58,7 +58,7 @@ class AgentClient:
         self.node_rank, self.layout = node.node_rank, node.layout
         self.nnodes, self.world_size = node.layout.nnodes, node.layout.world_size
         self.rank, self.local_world_size = node.ranks[self.local_rank], len(node.ranks)
-        self.present_nodes = tuple(range(self.nnodes))  # node ranks of the machines that train
+        self.present_nodes = tuple(range(node.founders))  # node ranks of the machines that train
         # The collectives across machines, and the runs of the Mesh, so far. All ranks count alike.
         self.collective_count = node.collective_count
         self.run_count = 0
@@ -71,6 +71,12 @@ class AgentClient:
         self.waited_seconds = 0.0  # for other ranks, until the owner resets it
         self.is_late = bool(self.run_info)  # the machine has started after the training began
         self.is_joining = self.is_late  # it has yet to reach the step of the others
+        # With --keep-going nobody reads a lost machine's data, and --exact-collectives needs
+        # equal passes on all ranks. Otherwise a Trainer's work may be dealt (dealing.py).
+        self.may_deal = not (self.plan.keeps_going or self.plan.is_exact)
+        # Ranks may be absent, because other machines do their work.
+        self.may_lack_ranks = self.may_deal and (self.is_late or node.founders < self.nnodes)
+        self.work, self.machines = Work(), b""  # the Dealer's news for the daemon, and the reverse
         self.is_waiting = False  # stays true if an exception has ended a wait
 
     @property
@@ -110,16 +116,18 @@ class AgentClient:
             timeout_ms=self.timeout_ms,
             value=value,
             saved_step=self.saved_step,
+            work=self.work,
         )
 
     def begin_training(
-        self, run_info: bytes, is_restartable: bool, needs_all: bool = False
+        self, run_info: bytes, is_restartable: bool, needs_all: bool = False, deals: bool = False
     ) -> None:
         """Tells the daemon that the training begins, and how to treat a machine that comes later.
 
         If `run_info`, the run's settings, is not empty, that machine joins the running job with
         them. If the job `is_restartable`, it waits until all machines restart. Otherwise it is
-        turned away. A loop that `needs_all` machines cannot resume with another world size.
+        turned away. A loop that `needs_all` machines cannot resume with another world size,
+        and one that `deals` goes on without some.
         """
         self.is_restartable, self.may_restart = is_restartable, False
         # The daemon needs this only once from each machine.
@@ -127,7 +135,13 @@ class AgentClient:
             request = self.make_request(Op.BEGIN, value=run_info)._replace(
                 restarts=is_restartable, keeps_going=self.plan.keeps_going, needs_all=needs_all
             )
-            self.send(request)
+            self.send(request._replace(deals=deals))
+
+    def restart_before_training(self, deals: bool) -> NoReturn:
+        """Tells the daemon of a loop that this world cannot run. The agent then ends the ranks."""
+        self.begin_training(b"", is_restartable=False, needs_all=True, deals=deals)
+        self.request(Op.LOCAL_BARRIER)
+        raise SystemExit(1)
 
     def send(self, request: Request) -> Reply:
         """Sends a request, and returns the first reply, which may be an interrupt."""
@@ -151,6 +165,7 @@ class AgentClient:
         # `present` is empty if the hub has answered without asking the daemon.
         if reply.present:
             self.present_nodes, self.may_restart = reply.present, reply.may_restart
+            self.machines = reply.machines
         return reply
 
     def complete(self, request: Request) -> Reply:

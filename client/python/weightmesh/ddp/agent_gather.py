@@ -29,6 +29,6 @@ class AgentGather:
         )
         self.count += 1
         values = [Reader(each).string() for each in reply.values.values()]
-        if len(values) < self._daemon.membership.nnodes:
+        if len(values) < self._daemon.membership.founders:
             raise Restart
         return [json.loads(each) for each in values]

@@ -3,8 +3,10 @@
 Under `weightmesh run --ddp`, every collective of torch.distributed that spans machines is built
 from these two. The machines' daemons carry the bytes, and offer only an all-gather of limited size.
 So the data travels in *pieces*, one all-gather each. The first piece begins with a Header, by which
-all ranks check that they have made the same call. There are four special cases:
+all ranks check that they have made the same call. There are five special cases:
 
+- A job that deals its work may run a framework's code in a *narrowed* world, which has only the
+  present ranks (present_world.py).
 - With --keep-going, a rank whose machine has died is *absent*. A reduction uses the present ranks,
   and in a gather the lowest present rank's data stands in.
 - A *late* machine, which joins a running job, cannot repeat the collectives of the script's setup.
@@ -22,6 +24,7 @@ its first step, and `agent.plan.is_exact` stands for --exact-collectives.
 
 from __future__ import annotations
 
+import bisect
 import itertools
 import json
 import time
@@ -63,6 +66,10 @@ def select_nothing(first_piece: bytes) -> slice:
     return slice(0)
 
 
+class MembersChanged(Exception):
+    """A collective of the narrowed world has met other ranks than expected."""
+
+
 class _Call(NamedTuple):
     """One collective of the script."""
 
@@ -70,6 +77,7 @@ class _Call(NamedTuple):
     site: CallSite
     source: int | None = None  # the only rank that has data
     is_metric: bool = False  # of the training log, for which this machine's values will do
+    needs_all_ranks: bool = True  # its result has a part from each
 
     @property
     def place(self) -> str:
@@ -107,11 +115,22 @@ class Collectives:
         # A late machine gets these results in place of those of its own calls.
         self.recording: Recording = {}
         self._recording_room = _RECORDED_BYTES_MAX  # the bytes that are left; 0 ends the recording
+        self.has_recorded_all = True
+        # The ranks of the narrowed world. They change in the same collective on all machines.
+        self.members = sorted(set(range(agent.world_size)).difference(agent.absent_ranks()))
+        self.is_narrowed = False
+        # Gets the place of a call across machines, and whether its result needs all ranks.
+        self.before_script_call: Callable[[str, bool], None] = lambda place, needs_all: None
         # Returns this rank's data for the gather after the one at a site; empty if it is unknown.
         self.predict_next_gather: Callable[[CallSite], bytes] = lambda site: b""
         # At most one entry: the result of that next gather. Its key is the count of collectives at
         # which the gather is expected, and the data that this rank has predicted.
         self._predicted: dict[tuple[int, bytes], list[Buffer]] = {}
+
+    @property
+    def narrowed_rank(self) -> int:
+        """A late machine is not among the members until their first collective has shown it."""
+        return min(bisect.bisect_left(self.members, self._agent.rank), len(self.members) - 1)
 
     def stop_recording(self) -> None:
         """Call it when the training begins.
@@ -122,7 +141,7 @@ class Collectives:
 
     def all_gather(self, name: str, data: Buffer, select: Selector = select_all) -> list[Buffer]:
         """Returns the selected bytes of each rank's `data`. `name` must be equal on all ranks."""
-        call = _Call(name, CallSite())
+        call = _Call(name, CallSite(), needs_all_ranks=name != "barrier")
         may_estimate = self._agent.nnodes > 1 and not self._agent.plan.is_exact
         # TRL gathers metrics in each step, only to log them.
         if may_estimate and known_callers.feeds_training_log(call.site):
@@ -137,8 +156,7 @@ class Collectives:
         # The predicted data travels in front of this call's, and is split off again below.
         next_data = self.predict_next_gather(call.site)
         values = self._assemble(call, next_data + data if next_data else data, select)
-        # A barrier has no data, so an absent rank does not change its result.
-        if data:
+        if call.needs_all_ranks:
             self._report_absence(call, values)
         whole = self._with_stand_ins(call, values)
         if not next_data:
@@ -159,6 +177,8 @@ class Collectives:
     ) -> Buffer:
         """Returns the selected bytes of what read() returns on the rank `source`."""
         agent, call = self._agent, _Call(f"{name} from rank {source}", CallSite())
+        if self.is_narrowed and 0 <= source < len(self.members):
+            source = self.members[source]
         if not 0 <= source < agent.world_size:
             raise ValueError(f"{call.description}: the world has {agent.world_size} ranks")
         # Lightning's own broadcasts and accelerate's sync of random generators work with any rank's
@@ -166,17 +186,19 @@ class Collectives:
         has_any_source = source == 0 and known_callers.any_rank_can_be_source(call.site)
         if call.is_machine_local or has_any_source:
             # This machine's local rank 0 supplies the data in place of the source.
+            call = call._replace(needs_all_ranks=False)
             values = self._assemble(call, b"" if agent.local_rank else read(), select)
             return values[min(values)]
         data = read() if agent.rank == source else b""
-        values = self._assemble(call._replace(source=source), data, select)
+        values = self._assemble(call._replace(source=source, needs_all_ranks=False), data, select)
         if source not in values:
+            self._check_members(values)
             self.fail_without_source(call.description)
         return values[source]
 
     def fail_without_source(self, description: str) -> NoReturn:
         """Saves the model and raises, because the source of a broadcast is absent."""
-        self._fail(
+        self.fail(
             f"{description} at {CallSite()} cannot be estimated, and that rank is absent. "
             "Start all machines again, with the script's own option to resume"
         )
@@ -222,7 +244,9 @@ class Collectives:
     def _stream(self, call: _Call, data: Buffer) -> Iterator[_Pieces]:
         """As `_exchange`, but it records or replays the collectives before the training."""
         call_hash = zlib.crc32(" ".join([call.description, *call.site.functions]).encode())
-        if self._agent.is_joining and self.recording.get(call_hash):
+        if not self._stays_local(call):
+            self.before_script_call(call.place, call.needs_all_ranks and not self.is_narrowed)
+        if self._agent.is_joining and not self.is_narrowed and self.recording.get(call_hash):
             # The call still keeps the local ranks together.
             self._agent.request(Op.LOCAL_BARRIER)
             values = self.recording[call_hash].pop(0)
@@ -231,18 +255,21 @@ class Collectives:
         for pieces in self._exchange(call, data):
             yield pieces
         is_one_piece = pieces.offset == 0  # the last piece is also the first
-        if is_one_piece and self._recording_room and not self._stays_local(call):
-            self._record(call, call_hash, pieces.values)
+        if not (self._stays_local(call) or self.is_narrowed):
+            self.has_recorded_all &= is_one_piece and self._record(call, call_hash, pieces.values)
 
-    def _record(self, call: _Call, call_hash: int, values: Mapping[int, bytes]) -> None:
-        """Keeps a result for late machines, if it has any data and there is room for it."""
+    def _record(self, call: _Call, call_hash: int, values: Mapping[int, bytes]) -> bool:
+        """Keeps a result with any data for late machines. Returns False if there is no room."""
         kept = [(rank, value) for rank, value in values.items() if value]
         if call.description.startswith("broadcast"):  # one value is enough
             kept = kept[:1]
         size = sum(len(value) + _RECORDED_OVERHEAD_BYTES for _, value in kept)
-        if 0 < size <= self._recording_room:
+        if size > self._recording_room:
+            return False
+        if size:
             self._recording_room -= size
             self.recording.setdefault(call_hash, []).append(dict(kept))
+        return True
 
     def _stays_local(self, call: _Call) -> bool:
         """Whether the call involves no other machine.
@@ -281,7 +308,7 @@ class Collectives:
         sizes = {rank: each.size for rank, each in headers.items()}
         if (largest := max(sizes.values())) > PIECES_MAX * piece_bytes:
             limit_mib = PIECES_MAX * piece_bytes >> 20
-            self._fail(f"{call.place} exceeds {limit_mib} MiB a rank. Split its data")
+            self.fail(f"{call.place} exceeds {limit_mib} MiB a rank. Split its data")
         yield _Pieces(0, sizes, values)
         for offset in range(piece_bytes, largest, piece_bytes):
             progress.show(sum(min(offset, each) for each in sizes.values()), sum(sizes.values()))
@@ -350,7 +377,7 @@ class Collectives:
         original = {rank: each for rank, each in headers.items() if not each.is_late}
         if not original or matching.find_mismatch(original):
             self._agent.passes.on_collective(max(each.step for each in headers.values()))
-            self._fail(error)
+            self.fail(error)
         first = original[min(original)]
         agreeing = {k: x for k, x in headers.items() if matching.belong_together(x, first)}
         if self._agent.rank not in agreeing:
@@ -362,29 +389,47 @@ class Collectives:
 
         A copy, unlike a zero, keeps a mean at the right scale.
         """
+        ranks = self.members if self.is_narrowed else range(self._agent.world_size)
         if call.is_machine_local:
             # This machine's values stand in for those of every machine.
-            return list(itertools.islice(itertools.cycle(values.values()), self._agent.world_size))
+            return list(itertools.islice(itertools.cycle(values.values()), len(ranks)))
         stand_in = values[min(values)]
-        return [values.get(rank, stand_in) for rank in range(self._agent.world_size)]
+        return [values.get(rank, stand_in) for rank in ranks]
+
+    def _check_members(self, values: Mapping[int, Buffer]) -> None:
+        if self.is_narrowed and sorted(values) != self.members:
+            self.members = sorted(values)
+            raise MembersChanged
 
     def _report_absence(self, call: _Call, values: Mapping[int, Buffer]) -> None:
         """Fails if a result lacks a rank. With --keep-going it only tells the user."""
-        if len(values) == self._agent.world_size or call.is_machine_local:
+        agent = self._agent
+        if call.is_machine_local:
             return
-        absent = [rank for rank in range(self._agent.world_size) if rank not in values]
+        self._check_members(values)
+        if self.is_narrowed or len(values) == agent.world_size:
+            return
+        absent = [rank for rank in range(agent.world_size) if rank not in values]
+        if agent.may_lack_ranks and not (agent.run_count or agent.is_late):
+            agent.restart_before_training(deals=False)
+        if agent.may_lack_ranks:
+            self.fail(
+                f"{call.place} needs {name_ranks(absent)}, and no other machine can stand in for "
+                "that. Start the job again with all its machines, to resume from its checkpoint"
+            )
         if not self._agent.plan.keeps_going:  # the daemon has found no machine to be lost
-            self._fail(
+            self.fail(
                 f"{call.place} lacks {name_ranks(absent)}, whose script has already ended. All "
                 "ranks must make the same calls, as under torchrun"
             )
         if self._agent.plan.is_exact:
-            self._fail(
+            self.fail(
                 f"{call.place} lacks {name_ranks(absent)}. Start all machines again, or omit "
                 "--exact-collectives to go on with an estimate"
             )
         self._reports.on_estimate(call.place, absent)
 
-    def _fail(self, message: str) -> NoReturn:
+    def fail(self, message: str) -> NoReturn:
+        """All ranks call it. It saves the model, and raises."""
         self._save_model()
         raise RuntimeError(message)

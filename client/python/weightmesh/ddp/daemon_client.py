@@ -71,6 +71,16 @@ class Op(enum.IntEnum):
     BEFORE_ERROR = 104  # a barrier that expires, because the error may be this rank's alone
 
 
+class Work(NamedTuple):
+    """How far a machine has come in a job that deals: collective::DealtWork and SampleCounts."""
+
+    dealt_step: int = 0
+    synced_step: int = 0
+    read: int = 0
+    repeated: int = 0
+    unread: int = 0
+
+
 class Request(NamedTuple):
     """What a rank, or the hub for all its ranks, waits for."""
 
@@ -83,10 +93,12 @@ class Request(NamedTuple):
     value: bytes = b""
     members: tuple[int, ...] = ()  # the ranks of a LOCAL_BARRIER; empty means the whole machine
     saved_step: int = 0  # of the script's last checkpoint
-    # These three describe the training loop, for BEGIN.
+    # These four describe the training loop, for BEGIN.
     restarts: bool = False  # all machines restart when one comes or goes
     keeps_going: bool = False  # it trains on without a lost machine
     needs_all: bool = False  # it cannot resume with another world size
+    deals: bool = False  # the other machines can take over a machine's work
+    work: Work = Work()
 
 
 @dataclasses.dataclass
@@ -115,6 +127,7 @@ class Lost(Exception):
         super().__init__(text)
         # As in collective::Recovery.
         self.must_save, self.restarts = recovery < 2, recovery > 0
+        self.joins_again = recovery == 3
 
 
 class Reply(NamedTuple):
@@ -126,6 +139,7 @@ class Reply(NamedTuple):
     values: dict[int, bytes] = {}  # by node rank
     may_restart: bool = False  # a restart would give a larger or a complete world
     backup: BackupOrder = BackupOrder()
+    machines: bytes = b""  # for the Dealer: how far each has come
 
 
 class Membership(NamedTuple):
@@ -139,10 +153,16 @@ class Membership(NamedTuple):
     nnodes_max: int
     nnodes_needed: int  # for the next start, if that is more than nnodes_min
     last_generation: int  # of the start before this one
+    keeps_size: int  # 1: each start has nnodes_max node ranks, also with fewer machines
+    vacancies: int  # this start has begun without the last so many node ranks
     node_rank: int
     generation: int = 0  # identifies this start of the job; 0 until there is a node rank
     tenure: int = 0  # if two machines have one node rank, the higher tenure keeps it
     first_step_barrier: int = 0  # NONE for a late machine that is not ready to train
+
+    @property
+    def founders(self) -> int:
+        return self.nnodes - self.vacancies
 
 
 _MEMBERSHIP = struct.Struct(f"<{len(Membership._fields)}Q")
@@ -213,6 +233,8 @@ class DaemonClient:
             nnodes_max=nnodes_max,
             nnodes_needed=last.nnodes_needed if last else 0,
             last_generation=last.generation if last else 0,
+            keeps_size=last.keeps_size if last else 0,
+            vacancies=0,
             node_rank=NONE if node_rank is None else node_rank,
         )
         self._membership = _MEMBERSHIP.pack(*membership)
@@ -221,6 +243,10 @@ class DaemonClient:
         self.run_info = b""
         self.report = MachineReport(stored_step=stored_step)
         self.connect()
+
+    def forget_job(self) -> None:
+        """Makes the next `enter` that of a new machine, which never starts a job by itself."""
+        self._membership = b""
 
     def request(self, request: Request) -> Reply:
         """Sends a request and returns its reply. It reconnects as often as necessary."""
@@ -272,9 +298,8 @@ class DaemonClient:
     def _send(self, request: Request) -> None:
         numbers = request.step, request.source, request.step_us, request.timeout_ms
         of_loop = request.saved_step, request.restarts, request.keeps_going, request.needs_all
-        options = struct.pack(
-            "<18Q", request.op, *request.key, *numbers, *of_loop, *vars(self.report).values()
-        )
+        of_machine = request.deals, *request.work, *vars(self.report).values()
+        options = struct.pack("<24Q", request.op, *request.key, *numbers, *of_loop, *of_machine)
         present = struct.pack(f"<Q{len(self.present)}I", len(self.present), *self.present)
         payload = pack_strings(options, self._membership) + present + pack_strings(request.value)
         header = _HEADER.pack(_MAGIC, _VERSION, _REQUEST, len(payload), _VERSION, 0)
@@ -304,7 +329,8 @@ class DaemonClient:
                 raise Lost(text.decode(errors="replace"), recovery)
             self.run_info = text or self.run_info
             backup = BackupOrder(reader.number(8), reader.number(8))
-            return Reply(kind == _INTERRUPT, key, self.present, values, may_restart, backup)
+            is_interrupt, machines = kind == _INTERRUPT, reader.string()
+            return Reply(is_interrupt, key, self.present, values, may_restart, backup, machines)
 
     def _receive(self) -> Reader:
         """Returns the next reply's payload. Raises Stop if the daemon rejects the connection."""

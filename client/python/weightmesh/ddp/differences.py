@@ -102,10 +102,8 @@ def compare_machines(agent: AgentClient, collectives: Collectives) -> dict[int, 
     running job warns only on its own output.
     """
     own, host = Invocation(sys.argv, torch.__version__, agent.generation), socket.gethostname()
-    is_reference = agent.rank == 0 and not agent.is_late
-    data = json.dumps([host, *own.summary]).encode() if is_reference else b""
-    data = bytes(collectives.all_gather("init_process_group", data)[0])
-    first_host, *first = json.loads(data) if data else [host, *own.summary]
+    data = json.dumps([host, *own.summary]).encode()
+    first_host, *first = json.loads(bytes(collectives.broadcast("the start", lambda: data, 0)))
     found = own.differences_from(Summary(*first))
     machines = collectives.gather_from_nodes("init_process_group", (host, found))
     for node_rank, (name, differences) in machines.items():

@@ -138,7 +138,7 @@ class _Backend:
         self._group, self._of_machine = group, of_machine
 
     def __getattr__(self, name: str) -> object:
-        is_of_group = name in (*vars(WorldGroup), "rank", "size", "allgather_coalesced")
+        is_of_group = name in (*vars(WorldGroup), "allgather_coalesced")
         return getattr(self._group if is_of_group else self._of_machine, name)
 
 
@@ -153,7 +153,7 @@ class WorldGroup(_Base):  # type: ignore[misc]
 
     def __init__(self, owner: Rank, rank: int, size: int) -> None:
         super().__init__(rank, size)
-        self._owner = owner
+        self._owner, self._rank, self._size = owner, rank, size
         self._name = ""
         # True for one dimension of a DeviceMesh. The ranks outside this group then make the same
         # calls in groups of their own, so one all-gather of the whole job can serve them all.
@@ -168,10 +168,20 @@ class WorldGroup(_Base):  # type: ignore[misc]
         and so any smaller group that is not an axis.
         """
         agent = self._owner.agent
-        size = agent.world_size if self.is_axis else self.size()
+        size = agent.world_size if self.is_axis else self._size
         with self._owner.collective(size, outputs) as world:
-            is_world = self.size() == agent.world_size
+            is_world = self._size == agent.world_size
             yield world if is_world else Axis(world, agent, dist.get_process_group_ranks(self))
+
+    def _is_narrowed(self) -> bool:
+        """Whether this group shows only the present ranks (present_world.py)."""
+        return self._size == self._owner.agent.world_size and self._owner.collectives.is_narrowed
+
+    def rank(self) -> int:
+        return self._owner.collectives.narrowed_rank if self._is_narrowed() else self._rank
+
+    def size(self) -> int:
+        return len(self._owner.collectives.members) if self._is_narrowed() else self._size
 
     def getBackendName(self) -> str:
         return BACKEND

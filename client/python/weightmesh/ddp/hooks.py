@@ -44,6 +44,9 @@ def _install_all() -> None:
     """Imports the hooks only here, so that `install` can report an import that fails."""
     from . import (
         access_hooks,
+        best_model,
+        deal_lightning,
+        deal_transformers,
         group_hooks,
         model_hooks,
         optimizer_hooks,
@@ -63,13 +66,14 @@ def _install_all() -> None:
     after_import(internals.SAVE_STATE_DICT.module, functools.partial(checkpoint.install, rank))
     after_import(internals.LOAD_STATE_DICT.module, lambda _: checkpoint.install_in_loader(rank))
     after_import("safetensors.torch", functools.partial(save_hooks.install_in_safetensors, rank))
-    after_import(
-        "transformers.trainer", functools.partial(resume_hooks.install_in_transformers, rank)
-    )
+    for hook in resume_hooks.install_in_transformers, deal_transformers.install, best_model.install:
+        after_import("transformers.trainer", functools.partial(hook, rank))
     for package in "lightning.pytorch", "pytorch_lightning":
         after_import(
             f"{package}.trainer.trainer", functools.partial(resume_hooks.install_in_lightning, rank)
         )
+        after_import(package, lambda module: deal_lightning.install(rank, module.__name__))
+    deal_lightning.install_in_torchmetrics(rank)
 
 
 def _hook_torchrun(folder: str, launcher: ModuleType) -> None:

@@ -41,6 +41,7 @@ SIGNAL_MARK = "signal"  # the agent has got a signal
 # The agent is ending a healthy script, which must save its model first. The file has the node ranks
 # that are left, as JSON.
 SAVE_MARK = "save"
+UNDEALT_MARK = "undealt"  # the Trainer's work cannot be dealt; the file says why, as JSON
 _SOCKET = "hub"
 # A rank makes these requests without the others.
 _OF_ONE_RANK = Op.BEGIN, Op.PEEK, Op.FINISH
@@ -57,6 +58,7 @@ class NodeInfo(NamedTuple):
     generation: int  # a random number that identifies this start of the job
     run_info: bytes  # the run's settings if this machine joins a running job; otherwise empty
     collective_count: int  # the all-gathers that the agents have made before the script started
+    founders: int  # the machines that begin this start; the higher node ranks are vacant
 
     @property
     def ranks(self) -> range:
@@ -197,7 +199,7 @@ class Hub:
         self._backup.on_order(reply.backup)
         # The training has not begun here, and this machine is not joining a running job.
         is_starting = not (self._daemon.has_begun or self._node.run_info)
-        has_lost_machine = max(len(reply.present), len(reply.values)) < self._node.layout.nnodes
+        has_lost_machine = max(len(reply.present), len(reply.values)) < self._node.founders
         if is_starting and has_lost_machine:
             raise Restart  # the job would lack that machine for good
         # The first all-gather that carries data shows how many ranks each machine has.

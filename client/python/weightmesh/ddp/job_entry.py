@@ -54,6 +54,7 @@ class JobEntry:
     def __init__(self, plan: Plan, daemon: DaemonClient, checkpoints: CheckpointCopy) -> None:
         self.plan, self._daemon, self._checkpoints = plan, daemon, checkpoints
         self._nnodes_max = _names.replicas_min()
+        self._world_size = 0  # of the last start that had the job's full size
         self.backups = BackupStore(checkpoints.record_path)
 
     @property
@@ -90,8 +91,14 @@ class JobEntry:
                 )
         self.plan = self.plan._replace(nproc_per_node=str(layout.sizes[own.node_rank]))
         daemon.report.stored_step = self._checkpoints.stored_step()
-        node = NodeInfo(self.plan, own.node_rank, layout, own.generation, run_info, gather.count)
-        return node, info
+        self._world_size = layout.world_size if layout.nnodes == most else 0
+        place = own.node_rank, layout, own.generation
+        return NodeInfo(self.plan, *place, run_info, gather.count, own.founders), info
+
+    def forget_place(self) -> None:
+        """The job has gone on without this machine, which comes back like a new one."""
+        self.plan = self.plan._replace(node_rank=None)
+        self._daemon.forget_job()
 
     def _agree(self, gather: AgentGather, size: int) -> Layout:
         """Settles the job's settings. An option for the whole job holds if any machine has it.
@@ -99,16 +106,26 @@ class JobEntry:
         `size` is this machine's number of ranks, or 0 to take that of the first one that has any.
         """
         plan = self.plan
-        sizes, keeps_going, restarts, arguments = zip(
-            *gather.all_gather([size, plan.keeps_going, plan.restarts, plan.resume_arguments])
-        )
+        own = size, self._world_size, plan.keeps_going, plan.restarts, plan.resume_arguments
+        sizes, world_sizes, keeps_going, restarts, arguments = zip(*gather.all_gather(own))
         self.plan = plan._replace(
             keeps_going=any(keeps_going),
             restarts=any(restarts) or self.is_elastic,
             resume_arguments=plan.resume_arguments or max(arguments),
         )
         usual = next(filter(None, sizes), 1)
-        return Layout(each or usual for each in sizes)
+        present = [each or usual for each in sizes]
+        place = self._daemon.membership
+        if not (place.keeps_size and max(world_sizes)):
+            return Layout([*present, *[usual] * place.vacancies])
+        # A Trainer that resumed with another world size would repeat or skip data.
+        missing, count = max(world_sizes) - sum(present), place.vacancies
+        if missing < count or (missing and not count):
+            raise Stop(
+                f"the job's Trainer needs {max(world_sizes)} ranks, and these machines have "
+                f"{sum(present)}. Give a new machine the --nproc-per-node of its predecessor"
+            )
+        return Layout([*present, *((missing + k) // count for k in range(count))])
 
     def _follow(self, run_info: bytes, size: int, restart_count: int) -> tuple[Layout, StartInfo]:
         """Adopts the settings of the running job that this machine joins."""
@@ -119,5 +136,5 @@ class JobEntry:
                 f"this machine replaces node rank {node_rank}, which has had "
                 f"--nproc-per-node {layout.sizes[node_rank]}: give it the same"
             )
-        self.plan = self.plan._replace(keeps_going=True)  # no other job can be joined
+        self.plan = self.plan._replace(keeps_going=known["keeps_going"], restarts=known["restarts"])
         return layout, self._checkpoints.without_copy(known["job"], known["start"], restart_count)

@@ -16,14 +16,14 @@ from __future__ import annotations
 
 import base64
 import json
-from typing import Callable, Mapping, TypeVar
+from typing import Any, Callable, Mapping, TypeVar
 
 from .._state.encoding import NeedsTransfer, decode, encode
 from .._state.objects import CodeRestorer, Split
 from .agent_client import AgentClient
 from .collectives import Recording
+from .dealing import Dealing
 from .errors import refuse, refuse_other_release
-from .layout import Layout
 from .loops import Loop, Position
 from .matching import FORMAT
 from .replica import RunConfig
@@ -49,14 +49,15 @@ def _convert(
 
 
 def write_run_info(
-    config: RunConfig, recording: Recording, start: StartInfo, layout: Layout
+    config: RunConfig, recording: Recording, start: StartInfo, agent: AgentClient
 ) -> bytes:
     """Returns the run info as a JSON list.
 
     The late machine's agent, which starts its ranks, reads the last entry. The ranks read the rest.
     """
     as_text = _convert(recording, lambda value: base64.b64encode(value).decode())
-    for_agent = {"job": start.job, "start": start.start, "sizes": layout.sizes}
+    options = {"keeps_going": agent.plan.keeps_going, "restarts": agent.plan.restarts}
+    for_agent = {"job": start.job, "start": start.start, "sizes": agent.layout.sizes, **options}
     return json.dumps([FORMAT, config, as_text, for_agent]).encode()
 
 
@@ -69,7 +70,7 @@ def read_run_info(data: bytes) -> tuple[RunConfig, Recording]:
     return RunConfig(*config), _convert(recording_as_text, base64.b64decode)
 
 
-def write_position(agent: AgentClient, loop: Loop) -> bytes:
+def write_position(agent: AgentClient, loop: Loop, dealing: Dealing) -> bytes:
     """Returns the loop's position as JSON.
 
     If the position cannot be sent, it returns the reason instead. That ends only the late machine.
@@ -78,7 +79,7 @@ def write_position(agent: AgentClient, loop: Loop) -> bytes:
         # Functions and classes cannot be sent. Split takes them out, and notes where they were.
         split = Split(loop.position())
         position = encode([split.data, split.notes], "the Trainer's state")
-        text = json.dumps([agent.collective_count, agent.run_count, position])
+        text = json.dumps([agent.collective_count, agent.run_count, dealing.snapshot(), position])
         if len(text) > min(_NODE_BYTES_MAX, _WORLD_BYTES_MAX // agent.nnodes):
             raise NeedsTransfer
     except (NeedsTransfer, TypeError) as error:
@@ -86,10 +87,10 @@ def write_position(agent: AgentClient, loop: Loop) -> bytes:
     return text.encode()
 
 
-def read_position(data: bytes, agent: AgentClient, loop: Loop) -> Position:
-    """Returns the position, and makes `agent` count collectives and runs like the others."""
+def read_position(data: bytes, agent: AgentClient, loop: Loop) -> tuple[Position, Any]:
+    """Returns the position and the deal, and makes `agent` count like the others."""
     if isinstance(found := json.loads(data), str):
         refuse(f"it cannot come back, because {found}", "Resume with all machines")
-    agent.collective_count, agent.run_count, position = found
+    agent.collective_count, agent.run_count, deal, position = found
     # The missing functions and classes are taken from this machine's own Trainer.
-    return CodeRestorer(loop.position()).join(*decode(position))
+    return CodeRestorer(loop.position()).join(*decode(position)), deal

@@ -26,11 +26,13 @@ from typing import Iterator, Sequence
 import torch
 from torch.distributed import ProcessGroup
 
+from .. import _names
 from . import differences, guards, join_state, keys
 from .access_patterns import Access
 from .agent_client import AgentClient
 from .collectives import Collectives
 from .daemon_client import Op
+from .dealing import Dealing
 from .errors import Refusal, refuse
 from .hub import FOLDER_VARIABLE
 from .in_place import Wrapper
@@ -49,6 +51,8 @@ class Rank:
     """`agent` and the groups exist from init_process_group on, and `run` while models train."""
 
     agent: AgentClient
+    collectives: Collectives
+    dealing: Dealing
     # Both have this machine's ranks and the script's backend. The Mesh has a group of its own, so
     # that its broadcasts can never pair up with those of DDP.
     machine_group: ProcessGroup | None = None
@@ -71,13 +75,14 @@ class Rank:
             self._runs = RunLifecycle(
                 self.agent, self.models, self.reports, self.files, self._rescue, self._thread
             )
-            self._collectives = self._runs.collectives
+            self.collectives = self._runs.collectives
+            self.dealing = self._runs.dealing
             self._is_connected = True
             Refusal.save_model = self._runs.save_before_refusal
             if self.agent.is_late:
                 # The others are past the collectives of the script's setup, so this machine replays
                 # their recorded results.
-                _, self._collectives.recording = join_state.read_run_info(self.agent.run_info)
+                _, self.collectives.recording = join_state.read_run_info(self.agent.run_info)
         self._thread.set_to_current()
 
     def meet_machines(self) -> None:
@@ -85,10 +90,10 @@ class Rank:
         if self.agent.hosts:  # the first meeting has filled it
             torch.distributed.barrier()
         else:
-            self.agent.hosts = differences.compare_machines(self.agent, self._collectives)
+            self.agent.hosts = differences.compare_machines(self.agent, self.collectives)
 
     def world(self) -> WorldRanks:
-        return WorldRanks(self.agent, self._collectives)
+        return WorldRanks(self.agent, self.collectives)
 
     def is_own_thread(self) -> bool:
         return self._thread.is_current()
@@ -117,8 +122,26 @@ class Rank:
             is_joinable = self.run is not None and self.run.replica.config.is_joinable
             value = b""
             if key.purpose == keys.JOIN and is_joinable and self.agent.is_lowest:
-                value = join_state.write_position(self.agent, self.loop)
+                value = join_state.write_position(self.agent, self.loop, self.dealing)
             self.agent.request(Op.ALL_GATHER, key, value)
+
+    # --- Trainers ---
+
+    @property
+    def may_lack_ranks(self) -> bool:
+        """Whether ranks may be absent, because the other machines do their work."""
+        is_ours = self._is_connected and self.is_own_thread() and torch.distributed.is_initialized()
+        return is_ours and self.agent.may_lack_ranks
+
+    def on_new_trainer(self) -> None:
+        """Call it before the Trainer looks at the world, which may be smaller than the job's."""
+        if int(os.environ["GROUP_WORLD_SIZE"]) < _names.replicas_min():
+            self.connect()
+            self.dealing.claim_all_ranks()
+
+    def on_loop_end(self) -> None:
+        if self._is_connected:
+            self.dealing.finish()
 
     # --- runs ---
 
@@ -176,7 +199,7 @@ class Rank:
         if self.run is not None and self.run.replica.config.is_at_last_step(self.passes):
             self.on_access(Access.HINT)
         with self.passes.internal():
-            yield self._collectives
+            yield self.collectives
 
     def wait_for_local_ranks(self, ranks: Sequence[int] | None = None) -> None:
         """Call it before a collective within the machine. None stands for all of its ranks.
@@ -203,6 +226,14 @@ class Rank:
             if not self.agent.is_joining:  # a late machine gets its weights when it joins the run
                 self._runs.starter.copy_module(module, with_buffers)
 
+    def share_weights(self, module: torch.nn.Module) -> None:
+        """Gives all ranks the weights and buffers of rank 0."""
+        self.copy_module(module, with_buffers=True)
+        first = self.agent.ranks_of(self.agent.node_rank)[0]
+        with self.passes.internal():
+            for each in (*module.parameters(), *module.buffers()):
+                torch.distributed.broadcast(each.data, first, self.machine_group)
+
     def compare_module(self, module: torch.nn.Module) -> None:
         """Checks that all machines have the same sharded model.
 
@@ -221,7 +252,7 @@ class Rank:
         self.models.add(wrapper)
         self.passes.on_new_model(id(wrapper))
         self.loop = find_loop()
-        self._collectives.predict_next_gather = self.loop.predict_next_gather
+        self.collectives.predict_next_gather = self.loop.predict_next_gather
         if self.agent.is_joining and self.loop.is_joinable:
             self.loop.join_at_start(self._join_run)
 

@@ -164,6 +164,10 @@ class Replica(Mesh):
         """The state of the sync schedule and the outer optimizer, which a resume needs."""
         return dict(self._training.course.record())
 
+    def synced_step(self) -> int:
+        """This machine's training before that step is in the global model."""
+        return max(self.steps - int(self._replica.look().unsynced_steps), 0)
+
     def advance_to(self, step: int) -> None:
         """Calls Mesh.step until the Mesh has reached `step`, as this process counts it.
 

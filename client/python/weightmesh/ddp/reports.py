@@ -104,9 +104,11 @@ class Reports:
                 "right if their inputs are uneven: use Join to say so"
             )
 
-    def on_absent(self, ranks: Sequence[int]) -> None:
+    def on_absent(self, ranks: Sequence[int], is_dealt: bool) -> None:
         """Takes the ranks that are absent now, and names those that were not before."""
-        if new := sorted(set(ranks) - self._absent):
+        if (new := sorted(set(ranks) - self._absent)) and is_dealt:
+            log(f"the present machines take over the work of {name_ranks(new)}")
+        elif new:
             log(f"the others train on without {name_ranks(new)}, whose data nobody reads")
         self._absent = set(ranks)
 

@@ -32,6 +32,7 @@ from .access_patterns import Access
 from .agent_client import AgentClient
 from .collectives import Collectives
 from .daemon_client import Op
+from .dealing import Dealing
 from .errors import Refusal, refuse
 from .loops import Loop, Position
 from .models import Models
@@ -83,6 +84,7 @@ class RunLifecycle:
         self._reports, self._files, self._rescue, self._thread = reports, files, rescue, thread
         self.collectives = Collectives(agent, reports, self._save_before_error)
         self.starter = Starter(agent, self.collectives)
+        self.dealing = Dealing(agent, self.collectives, files)
         self.run: TrainingRun | None = None
         self.trained_sizes: dict[torch.Size, int] = {}  # elements by shape; they outlast the run
         self._is_stopped = False  # a run was left early, for a stop or a restart
@@ -99,8 +101,10 @@ class RunLifecycle:
 
         def make_replica(run_id: str, nnodes: int) -> Replica:
             offset = start.step - self._passes.step
-            # A machine can join only if the others have trained on without it.
-            is_joinable = agent.plan.keeps_going and is_first_run and loop.is_joinable
+            # A machine can join only if the others train on without it. In a job that deals it must
+            # also get the true results of the setup's collectives.
+            deals = self.dealing.is_in_loop and self.collectives.has_recorded_all
+            is_joinable = (agent.plan.keeps_going or deals) and is_first_run and loop.is_joinable
             is_joinable = is_joinable and self._models.are_joinable()
             config = RunConfig(run_id, nnodes, offset, start.length, is_joinable)
             return Replica(self._models, config, group, start.step, self._is_awaited, start.course)
@@ -110,9 +114,11 @@ class RunLifecycle:
         config, info = run.replica.config, b""
         if config.is_joinable:  # the daemon hands this info to each late machine
             recording, files = self.collectives.recording, self._files
-            info = join_state.write_run_info(config, recording, files.info, agent.layout)
-        # A lost machine returns by a restart of all only if it cannot simply join.
-        self._begin_training(info, start.may_restart and not config.is_joinable, loop)
+            info = join_state.write_run_info(config, recording, files.info, agent)
+        # A lost machine returns by a restart of all only if it cannot simply join. A job that deals
+        # may need one after a partition.
+        needs_restart = not config.is_joinable or self.dealing.is_in_loop
+        self._begin_training(info, start.may_restart and needs_restart, loop)
         return run
 
     def join(self, loop: Loop, group: ProcessGroup | None) -> Position:
@@ -127,10 +133,11 @@ class RunLifecycle:
             # The others are interrupted for this all-gather, and one of them sends its position.
             reply = agent.request(Op.JOIN)
             data = next(filter(None, agent.values_by_rank(reply).values()))
-            position = join_state.read_position(data, agent, loop)
+            position, deal = join_state.read_position(data, agent, loop)
             self._passes.step = reply.key.step
-            self._begin_training(agent.run_info, is_restartable=False, loop=loop)
-        step = config.step_offset + self._passes.step
+            step = config.step_offset + self._passes.step
+            self.dealing.join(deal, step)
+            self._begin_training(agent.run_info, agent.plan.restarts and deal is not None, loop)
         log(f"this machine trains as node rank {agent.node_rank}, from step {step} on")
         return position
 
@@ -144,6 +151,8 @@ class RunLifecycle:
                 # STILL_DIFFERENT: the machines' checksums differ after the average.
                 are_different = self.run.averager.on_access(Access.END) == STILL_DIFFERENT
                 self.run.replica.warn_of_rare_syncs()
+                if unread := self.dealing.unread_samples():
+                    log(f"up to {unread} samples were lost with a machine in the last step")
             if are_different:
                 self._rescue.save_before_error()
                 # The agent ends all ranks when the first one fails, so wait for the write.
@@ -170,7 +179,7 @@ class RunLifecycle:
         """Creates `run`, and points the Rescue and the observer of checkpoints at it."""
         parts = self._agent, self.collectives, self._models, loop
         self.run = TrainingRun(
-            *parts, replica, self._reports, self._rescue, self._files, self._stop
+            *parts, replica, self._reports, self._rescue, self._files, self.dealing, self._stop
         )
         offset = replica.config.step_offset
         self._rescue.watch(replica.model, offset, self._models.is_sharded)
@@ -183,11 +192,16 @@ class RunLifecycle:
     def _course(self) -> Course:
         """The run's course, or the last one if the script saves later or on another thread."""
         if self.run is not None and self._thread.is_current():
-            self._last_course = self.run.replica.course()
+            step = self.run.replica.config.step_offset + self._passes.step
+            self._last_course = {**self.run.replica.course(), **self.dealing.ledger(step)}
         return self._last_course
 
     def _begin_training(self, run_info: bytes, is_restartable: bool, loop: Loop) -> None:
-        self._agent.begin_training(run_info, is_restartable, needs_all=loop.is_framework)
+        # A late machine's loop has yet to offer its batches.
+        deals = self.dealing.is_active if self._agent.is_joining else self.dealing.is_in_loop
+        self._agent.begin_training(run_info, is_restartable, loop.is_framework, deals)
+        if not deals:
+            self.dealing.forget()
         self.collectives.stop_recording()
         self._reports.on_training_start()
         atexit.unregister(self._at_exit)
@@ -209,6 +223,7 @@ class RunLifecycle:
     def _leave_run(self) -> None:
         if self.run is not None:
             self._course()  # keeps it for a save after the run
+            self.dealing.hold_vote = None
             self.run.ending.close()
             self.run.replica.leave()
         self.run = None

@@ -17,6 +17,7 @@ from .._model.optimizers import highest_step
 from ..launcher.messages import say
 from . import module_sync
 from .agent_client import AgentClient
+from .dealing import LEDGER
 from .loops import Loop
 from .models import Models
 from .save_record import Course
@@ -66,6 +67,7 @@ def find_start(
         if 0 < length <= step:  # --steps must mean the steps that remain
             length += step
     course = world().on_first(lambda: files.resumed_course if step and is_first_run else None)
+    course = course and {name: value for name, value in course.items() if name != LEDGER}
     if is_first_run and not course and agent.rank == 0:
         _warn_of_lost_regime(files, has_trained=step > 0 or _trained_steps(point) > 0)
     # A framework's checkpoint would not bring the script back to a later run than its first.

@@ -38,7 +38,7 @@ def before_forward(rank: Rank, wrapper: Wrapper) -> bool:
     elif passes.begins_step(id(wrapper)) and _is_accumulating(rank, wrapper):
         passes.accumulating.add(id(wrapper))
     elif passes.begins_step(id(wrapper)):
-        with rank.passes.internal():
+        with rank.passes.internal(), rank.dealing.in_pass(False):
             # This may sync the weights. It returns False if the other local ranks do not come.
             is_on_all_ranks = (rank.run or rank.start_run()).on_step_start()
         if is_on_all_ranks:

@@ -33,6 +33,7 @@ from .agent_client import AgentClient
 from .averaging import Averager
 from .collectives import Collectives
 from .daemon_client import Op
+from .dealing import Dealing
 from .ending import Ending
 from .errors import refuse
 from .loops import Loop
@@ -60,6 +61,7 @@ class TrainingRun:
         reports: Reports,
         rescue: Rescue,
         files: ScriptFiles,
+        dealing: Dealing,
         leave: Callable[[], None],
     ) -> None:
         self._agent, self._passes = agent, agent.passes
@@ -67,6 +69,9 @@ class TrainingRun:
         self.replica = replica
         self.averager = Averager(agent, models, replica, reports, rescue)
         self.ending = Ending(agent, collectives, loop, replica, self.averager, rescue, files, leave)
+        self._dealing, voter = dealing, self.averager.voter
+        voter.report_deal, voter.on_deal_reports = dealing.report, dealing.on_reports
+        dealing.hold_vote = voter.hold_vote
         self.watch = self.averager.watch
         self.trained = [each for each in models.trained() if each.numel()]
         # Some local rank restores its weights just before each update, so the sync point is in
@@ -207,12 +212,17 @@ class TrainingRun:
         # present step must not count yet, because the script may be about to swap in the weights
         # that a faster machine already wants to average.
         finished_steps = max(self._passes.step - 1, 0) if is_within_step else self._passes.step
+        if self._dealing.is_in_loop and agent.local_rank == 0:
+            agent.work = self._dealing.describe_work(self.replica.synced_step())
         barrier = agent.make_request(Op.STEP_BARRIER)._replace(step=finished_steps)
         # The reply names the present machines, unless it is the empty one that ends a deadlock.
         if not agent.complete(barrier).present:
             return False
-        if agent.plan.keeps_going:  # otherwise a machine is absent only if it has finished early
-            self._reports.on_absent(agent.absent_ranks())
+        # In any other job, a machine is absent only if it has finished early.
+        if agent.plan.keeps_going or self._dealing.is_in_loop:
+            self._reports.on_absent(agent.absent_ranks(), self._dealing.is_in_loop)
+        if self._dealing.wants_vote():
+            self.averager.voter.hold_vote()
         self.replica.report_wait(agent.waited_seconds)
         agent.waited_seconds = 0
         if (loss := self._loop.logged_loss()) is not None:

@@ -110,6 +110,9 @@ class Voter:
         # on_proposals gets the proposals by rank, and the first step that no rank has reached.
         self.propose: Callable[[], Proposal] = Proposal
         self.on_proposals: Callable[[dict[int, Proposal], int | None], None] = lambda *_: None
+        # Likewise they carry the reports from which the work is dealt anew (dealing.py).
+        self.report_deal: Callable[[], str] = str
+        self.on_deal_reports: Callable[[list[str]], None] = lambda reports: None
 
     def known_obstacle(self, request: AverageRequest) -> str:
         """Returns an obstacle that needs no vote to be found, or ""."""
@@ -227,6 +230,7 @@ class Voter:
             wants_buffers=self._wants_buffers,
             expects_save=request is not None and request.expects_save,
             has_other_request=self._is_requesting and request is None,
+            deal_report=self.report_deal(),
             proposal=self.propose(),
         )
         # A restored backup is not reported as an edit, because `backups` will repair it.
@@ -246,6 +250,7 @@ class Voter:
         self._newest_vote_keys = {k: x for k, x in self._newest_vote_keys.items() if k >= step}
         self._newest_vote_keys[key.step] = key
         self._note_requesters(votes)
+        self.on_deal_reports([each.deal_report for each in votes.values()])
         obstacle = RANKS_HAVE_GONE_ON
         if self._agent.rank in votes:  # otherwise the others have voted without this rank
             # A vote `is_final` if its rank leaves the run afterwards.

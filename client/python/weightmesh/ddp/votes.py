@@ -145,6 +145,7 @@ class Vote(NamedTuple):
     wants_buffers: bool = False  # those of the lowest rank, also without an average
     expects_save: bool = False  # the last time, a save has followed its request at this line
     has_other_request: bool = False  # this vote has interrupted its own request for an average
+    deal_report: str = ""  # it only travels with the vote (dealing.py)
     proposal: Proposal = Proposal()
 
     @property

@@ -78,6 +78,11 @@ def _describe_lost(machines: list[Json]) -> list[str]:
     return lines
 
 
+def _describe_data(run: Json) -> list[str]:
+    """Where the checkpoint of a --ddp script is, and how many samples its Trainer has read."""
+    return [run[name]["finding"] for name in ("checkpoint", "samples") if run.get(name)]
+
+
 def describe_findings(run: Json) -> list[str]:
     """The lines for `status`: the present bottleneck, lost machines, and earlier bottlenecks."""
     main = run["bottleneck"]
@@ -86,8 +91,7 @@ def describe_findings(run: Json) -> list[str]:
         lines.append(describe_bottleneck(main))
     else:
         lines.insert(0, describe_bottleneck(main))
-    if checkpoint := run.get("checkpoint"):
-        lines.append(checkpoint["finding"])
+    lines += _describe_data(run)
     return lines + [
         f"{'also' if each['is_current'] else 'earlier'} {each['bottleneck']['finding']}"
         for each in _other_incidents(run, main)
@@ -116,7 +120,7 @@ def summarize(run: Json) -> Iterator[str]:
     sent = _describe_bytes(sum(int(each["bytes_sent"]) for each in machines))
     parts = [f"step {run['step']} after {describe_time(run['seconds'])}", *_local_steps(run)]
     yield f"summary: {', '.join(parts)}, {sent} exchanged"
-    for line in _summarize_findings(run):
+    for line in _summarize_findings(run) + _describe_data(run):
         yield f"summary: {line}"
     shares = [f"{each['name']} {100 * each['training_share']:.1f} %" for each in machines]
     if len(shares) > 1:

@@ -47,7 +47,7 @@ def _make_ports_private(torch: ModuleType) -> None:
     import ctypes  # PyTorch has imported it already, and other programs need not pay for it
 
     if error := ctypes.CDLL(os.environ["WEIGHTMESH_RANK_LIBRARY"]).weightmesh_make_ports_private():
-        raise OSError(error, f"cannot keep other users out of PyTorch's ports: {os.strerror(error)}")
+        raise OSError(error, f"cannot close PyTorch's ports to other users: {os.strerror(error)}")
 
 
 def _run_next_sitecustomize() -> None:
