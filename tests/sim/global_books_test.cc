@@ -358,6 +358,29 @@ TEST(SimGlobalBooks, AModelOfMoreSegmentsThanATickLooksAtOutlivesLossesAHangAndA
   audit.Close();
 }
 
+// As in the next test, one link takes about 100 of the others' exchanges for the model.
+TEST(SimGlobalBooks, ARunThatNeedsAllUpdatesSyncsAsRarelyAsItsSlowestLinkRequires) {
+  for (const uint64_t site : {0, 1}) {
+    for (const bool is_uplink : {false, true}) {
+      GlobalWorld world(5, TestSeed(), 1 << 14, {site, 2 * site});
+      SCOPED_TRACE(testing::Message() << "site " << site << ", uplink " << is_uplink);
+      world.terms.needs_all_updates = true;
+      Audit audit(&world);
+      GlobalWorld::Replica& slow = world.replicas.at(1);
+      slow.protocol.updates().CountAllAsLate();
+      world.RunFor(0.15);
+      (is_uplink ? slow.uplink_rate : slow.downlink_rate) = is_uplink ? 1600 : 400;
+      world.RunFor(350);
+      EXPECT_GT(slow.protocol.context().counts.updates, 15);
+      EXPECT_GT(world.replicas.at(2).protocol.context().counts.updates,
+                3 * slow.protocol.context().counts.updates);
+      slow.uplink_rate = slow.downlink_rate = INFINITY;
+      world.RunFor(60);
+      EXPECT_EQ(audit.Close(), 0);
+    }
+  }
+}
+
 // Replica 1's downlink carries the 8-bit model of 16 KiB in about 15 exchanges of the others, or in
 // about 100. Owners drop an update that is more than 64 exchanges old (kStepsRemembered).
 TEST(SimGlobalBooks, LateUpdatesEnterAndVeryLateOnesAreDroppedOpenly) {

@@ -238,6 +238,9 @@ typedef struct weightmesh_options {
    * overrides this: "pretraining", "fine-tuning" or "adaptive". [as the checkpoint says; in a new
    * job pretraining if the weights are freshly initialized, and otherwise adaptive] */
   uint64_t regime;
+  /* With "auto"; give the same to all replicas. 1: syncs become as rare as the slowest link needs,
+   * so that none of its updates is dropped. Set it if each replica has data of its own. [0] */
+  uint64_t needs_all_updates;
 } weightmesh_options;
 
 /* Whether a run with "auto" trains from scratch or fine-tunes. That decides which outer steps are

@@ -137,6 +137,7 @@ Status PlanRegime(const weightmesh_options& options, AttachPlan* plan) {
 Status PlanGlobalModel(const weightmesh_options& options, AttachPlan* plan) {
   plan->has_global_model = NamesGlobalModel(Text(options.settings)) && options.fragments != 0;
   plan->bytes_a_second_max = options.bandwidth_mbit * 1e6 / 8;
+  plan->needs_all_updates = options.needs_all_updates != 0;
   plan->requires_daemon = options.requires_daemon != 0;
   if (options.bandwidth_mbit != 0 && !(options.bandwidth_mbit > 0 && plan->has_global_model))
     return Invalid("bandwidth_mbit must be positive, and needs local_steps=\"auto\"");

@@ -61,6 +61,7 @@ struct AttachPlan {
   double bytes_a_second_max = 0;
   uint64_t regime = 0;  // as in weightmesh_options
   bool requires_daemon = false;
+  bool needs_all_updates = false;
 
   bool streams() const { return Streams(request.wire, request.fragments); }
   // Whether a slot holds the weights themselves.

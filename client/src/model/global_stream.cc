@@ -241,6 +241,7 @@ void GlobalStream::BeginStep(const Weights& weights, global::StepInputs inputs,
   inputs.link_rate = traffic.recent_seconds > 0 ? traffic.recent_bytes / traffic.recent_seconds : 0;
   inputs.rate_max = plan_.bytes_a_second_max;
   inputs.bits = plan_.update_bits;
+  inputs.needs_all_updates = plan_.needs_all_updates;
   inputs.fixed_momentum = fixed_momentum_;
   inputs.learning_rate = weights.learning_rate;
   if (inputs.step_seconds == 0) inputs.step_seconds = measured_seconds;

@@ -196,7 +196,8 @@ void Schedule::BeginStep(const StepInputs& inputs, Context* context) {
       .local_steps = local_steps_,
       .momentum_steps = std::clamp(run_steps / kRunStepsPerMomentumStep, 1.0, kMomentumStepsMax),
       .fixed_momentum = inputs.fixed_momentum,
-      .is_from_scratch = inputs.is_from_scratch};
+      .is_from_scratch = inputs.is_from_scratch,
+      .needs_all_updates = inputs.needs_all_updates};
 }
 
 // Makes the window just large enough to keep the link busy. It holds an eighth of an owner's

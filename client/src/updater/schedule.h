@@ -32,8 +32,9 @@ struct StepInputs {
   double rate_max = 0;      // the user's limit in bytes per second; 0: none
   uint32_t bits = 0;        // the bits per value that the user has asked for; 0: automatic
   std::optional<FixedMomentum> fixed_momentum = {};  // the user's outer optimizer, if any
-  bool is_from_scratch = false;  // the checkpoint says that the run began with fresh weights
-  double learning_rate = 0;      // 0: unknown
+  bool is_from_scratch = false;    // the checkpoint says that the run began with fresh weights
+  double learning_rate = 0;        // 0: unknown
+  bool needs_all_updates = false;  // as in weightmesh_options
 };
 
 class Schedule {

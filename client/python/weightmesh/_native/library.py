@@ -156,7 +156,7 @@ class Options(Sized):
         ("outside_steps shared_replicas state_parts", c_uint64),
         ("open_state", OPEN_STATE),
         ("bandwidth_mbit", c_double),
-        ("requires_daemon global_memory regime", c_uint64),
+        ("requires_daemon global_memory regime needs_all_updates", c_uint64),
     )
 
     # Not a C field. Course sets it for local_steps="auto", where the run keeps one global model.

@@ -42,6 +42,11 @@ constexpr double kGraceLatencies = 0.6;  // below 1, because the wait itself add
 // Updates from other sites always arrive after the local ones. If at least one in this many
 // replicas is behind an uplink, they are no stragglers, and the uplink sets the pace.
 constexpr size_t kReplicasPerRemoteStraggler = 5;
+// If the run needs all updates, no more outer steps than this in a row go on without a replica. An
+// update spans up to three such rows: while its replica fetches the model that it begins from,
+// while that trains, and while it travels. In a site the rows of the delegate and the owner add up.
+// So it stays within GlobalModel::kStepsRemembered.
+constexpr uint32_t kMissedStepsMax = 8;
 // Weights that a script has set wait at most this many outer steps for the other replicas. Without
 // a limit, a script that sets weights on one replica only would block that replica's segment
 // forever.
@@ -69,6 +74,7 @@ void PendingUpdates::Add(PeerId from, Held held) {
 
 void PendingUpdates::Forget(PeerId from) {
   std::erase_if(held_, [from](const auto& each) { return each.first.first == from; });
+  missed_steps_.erase(from);
 }
 
 // Removes the updates that an outer step has already included or dropped.
@@ -192,6 +198,20 @@ bool PendingUpdates::TryToEndWait(std::optional<uint64_t> site) {
   return true;
 }
 
+bool PendingUpdates::TryToPassOverMissing(std::optional<uint64_t> site) {
+  if (!context_.trainer.needs_all_updates) return true;
+  const std::map<PeerId, double> arrivals = Arrivals();
+  std::map<PeerId, uint32_t> missed_steps;
+  for (const auto& [id, peer] : context_.membership.peers()) {
+    if (arrivals.contains(id) || !peer.trains() || (site && peer.member.site != *site)) continue;
+    const auto before = missed_steps_.find(id);
+    missed_steps[id] = before == missed_steps_.end() ? 1 : before->second + 1;
+    if (missed_steps[id] > kMissedStepsMax) return false;
+  }
+  missed_steps_ = std::move(missed_steps);
+  return true;
+}
+
 // Removes the resets from `chosen` while their outcome is open, and returns whether there were any.
 // A reset takes effect only if most replicas support it in one outer step. Each update is one of:
 // - supporting: its script has loaded weights, too;
@@ -257,7 +277,7 @@ bool PendingUpdates::DelayResets(std::optional<uint64_t> site, Choice* chosen) c
 PendingUpdates::Choice PendingUpdates::ChooseTraining(std::optional<uint64_t> site) {
   // Only the owner takes sums. A delegate combines plain updates.
   Choice chosen = Usable(/*consensus=*/0, /*takes_sums=*/!site.has_value());
-  if (chosen.empty() || !TryToEndWait(site)) return {};
+  if (chosen.empty() || !TryToEndWait(site) || !TryToPassOverMissing(site)) return {};
   // If there is a reset, its rule alone decides. The rest is for other updates that set weights.
   const bool has_reset = DelayResets(site, &chosen);
   if (has_reset) return chosen;

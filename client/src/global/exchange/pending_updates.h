@@ -68,11 +68,14 @@ class PendingUpdates {
   double Grace() const;
   // Returns whether the wait for updates is over, and then marks the missing replicas as absent.
   bool TryToEndWait(std::optional<uint64_t> site);
+  // Returns whether the outer step may lack the replicas that are missing, and then counts that.
+  bool TryToPassOverMissing(std::optional<uint64_t> site);
   // Removes from `chosen` the resets that must wait. Returns whether it contained any reset.
   bool DelayResets(std::optional<uint64_t> site, Choice* chosen) const;
 
   Context& context_;
   std::map<std::pair<PeerId, Slot>, Held> held_;
+  std::map<PeerId, uint32_t> missed_steps_;  // the last outer steps in a row that lack a replica
 };
 
 }  // namespace weightmesh::client::global

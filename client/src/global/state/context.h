@@ -33,7 +33,8 @@ struct TrainerState {
   // The user's outer optimizer, or none for the adaptive one. A joiner may own segments before it
   // knows which. It then takes the plain mean, because that overshoots neither.
   std::optional<FixedMomentum> fixed_momentum = FixedMomentum{};
-  bool is_from_scratch = false;  // the checkpoint says that the run began with fresh weights
+  bool is_from_scratch = false;    // the checkpoint says that the run began with fresh weights
+  bool needs_all_updates = false;  // outer steps wait rather than let an update become too stale
 };
 
 // Totals since the replica connected to its daemon. Invariant: late_updates <= updates <=
