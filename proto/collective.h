@@ -82,6 +82,7 @@ struct MemberPosition {
   uint64_t machines_needed = 0;  // for the next world, if that is more than machines_min
   uint64_t last_generation = 0;  // of the world that it has left for a restart; 0: none
   uint64_t keeps_size = 0;       // 1: the job's worlds have machines_max node ranks
+  uint64_t is_joinable = 0;      // 1: its loop, or that of its last world, lets a late machine join
   uint64_t vacancies = 0;        // this world has begun without its last so many node ranks
   uint64_t node_rank = kNone;    // only a request while `generation` is 0
   uint64_t generation = 0;       // the id of the machine that started this world; 0: no rank yet

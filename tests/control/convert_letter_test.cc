@@ -51,6 +51,7 @@ v1::Letter SampleMessage(const char* more = "") {
                                has_succeeded: true
                                lost_seat: 4
                                keeps_size: true
+                               is_joinable: true
                                vacancies: 1
                                deals: true
                                dealt_step: 22

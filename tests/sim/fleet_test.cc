@@ -128,7 +128,9 @@ class Fleet {
   // The ranks agree on such a restart by a gather, and then leave together.
   void RestartWorld(uint64_t generation) {
     for (const auto& [node, agent] : on) {
-      if (agent->is_over || agent->position.generation != generation) continue;
+      const MemberPosition& position = agent->position;
+      if (agent->is_over || position.generation != generation || position.first_barrier == kNone)
+        continue;
       agent->Kill();
       EnterAgain(node);
     }
@@ -367,10 +369,41 @@ TEST(SimFleet, AJobThatDealsRestartsToGiveRank0ToTheNextMachine) {
   fleet.RunFor(absl::Seconds(5));
   const uint32_t keeper = fleet.on[1]->position.node_rank == 1 ? 1 : 2;
   fleet.KillMachine(0);
+  const ScriptedAgent& replacement = fleet.Add(3);
   fleet.RunFor(absl::Seconds(25));
   EXPECT_THAT(fleet.TrainingWorlds(), ElementsAre(3));
   EXPECT_EQ(fleet.on[keeper]->position.node_rank, 0);
-  EXPECT_THAT(fleet.on[keeper]->present, ElementsAre(0, 1));
+  EXPECT_THAT(fleet.on[keeper]->present, ElementsAre(0, 1, 2));
+  EXPECT_GT(replacement.position.first_barrier, 0) << "the restart does not wait for its copy";
+}
+
+TEST(SimFleet, AWorldWithoutRank0GrantsNoRankToItsFirstLeaver) {
+  Fleet fleet(Dealt(0, 4), 4);
+  fleet.RunFor(absl::Seconds(5));
+  fleet.on[0]->Kill();
+  fleet.sim.RunFor(absl::Seconds(2));  // unlike fleet.RunFor, this restarts nobody
+  ASSERT_TRUE(fleet.on[1]->last.may_restart);
+  fleet.on[1]->Kill();
+  const ScriptedAgent& early = fleet.Add(1);
+  fleet.sim.RunFor(absl::Seconds(5));
+  EXPECT_FALSE(early.position.has_rank());
+  fleet.RunFor(absl::Seconds(20));
+  EXPECT_THAT(fleet.TrainingWorlds(), ElementsAre(4));
+  EXPECT_THAT(fleet.on[2]->present, ElementsAre(0, 1, 2));
+}
+
+TEST(SimFleet, ALateMachineThatWaitsForWeightsDoesNotHoldUpTheRestart) {
+  Fleet fleet(Dealt(1, 3), 2);
+  fleet.RunFor(absl::Minutes(1));
+  ScriptedAgent& late = fleet.Add(2);
+  late.script.join_peeks = 1000;
+  fleet.RunFor(absl::Seconds(10));
+  ASSERT_TRUE(late.position.has_rank());
+  fleet.on[0]->Kill();
+  fleet.RunFor(absl::Seconds(30));
+  EXPECT_EQ(late.last.recovery, Recovery::kJoinAgain);
+  EXPECT_THAT(fleet.TrainingWorlds(), ElementsAre(3));
+  EXPECT_THAT(fleet.on[1]->present, ElementsAre(0, 1));
 }
 
 TEST(SimFleet, AMachineWhoseWorkWasTakenOverJoinsAnewAndReplaysNoStep) {

@@ -64,6 +64,7 @@ void Write(const MemberStatus& status, v1::SeatStatus* proto) {
   proto->set_keeps_going(status.keeps_going);
   proto->set_lost_seat(status.lost_rank + 1);
   proto->set_keeps_size(position.keeps_size != 0);
+  proto->set_is_joinable(position.is_joinable != 0);
   proto->set_vacancies(position.vacancies);
   proto->set_deals(status.deals);
   proto->set_dealt_step(status.work.dealt_step);
@@ -134,6 +135,7 @@ bool Read(const v1::SeatStatus& proto, MemberStatus* status) {
                           .machines_needed = proto.machines_needed(),
                           .last_generation = proto.last_generation(),
                           .keeps_size = proto.keeps_size() ? 1U : 0U,
+                          .is_joinable = proto.is_joinable() ? 1U : 0U,
                           .vacancies = proto.vacancies(),
                           .node_rank = proto.seat() - 1,
                           .generation = proto.generation(),

@@ -7,7 +7,8 @@
 // - kJoin gets a late machine the others' position in the training loop, the *join state*.
 // - kBarrier precedes each step. It waits while another machine is too many steps behind.
 // - kGather is an all-gather: a collective of the script, or a call to *average* the weights.
-// - kPeek returns at once. It only asks whether another machine needs this one in a gather.
+// - kPeek returns at once. It only asks whether another machine needs this one in a gather, or for
+//   a late machine whether the others still train.
 // - kFinish waits for the machines that end at the same step.
 //
 // The answer kGatherFirst tells the agent to join another machine's gather, and then to ask again.
@@ -149,6 +150,7 @@ void LocalMember::BeginLoop(const Request& request) {
   const Loop unjoinable = restarts_ || status_.deals ? Loop::kRestartable : Loop::kPlain;
   status_.loop = request.value.empty() ? unjoinable : Loop::kJoinable;
   MemberPosition& own = status_.position;
+  own.is_joinable = status_.deals && status_.loop == Loop::kJoinable ? 1 : 0;
   if (status_.deals) {
     own.keeps_size = 1;
     own.machines_needed = 0;
@@ -241,7 +243,8 @@ void LocalMember::SendAnswer(Answer answer) {
   // The agent starts again if a machine is missing before the training. After a partition, only one
   // side may do so.
   if (position().keeps_size != 0 && position().has_rank() && status_.loop == Loop::kNotBegun)
-    status_.position.machines_needed = HasQuorum(status_, membership_) ? 0 : position().machines / 2 + 1;
+    status_.position.machines_needed =
+        HasQuorum(status_, membership_) ? 0 : position().machines / 2 + 1;
   answer.position = position();
   answer.may_restart = MayRestart(status_, membership_);
   answer.backup = OrderBackup(status_, membership_);
@@ -332,7 +335,8 @@ std::optional<Answer> LocalMember::TryAnswer() {
   if (const std::optional<Key> key =
           FindGatherToJoinFirst(request_, position(), membership_, gathers_))
     return Answer{AnswerType::kGatherFirst, *key};
-  if (request_.type == RequestType::kPeek) return Answer{};
+  if (request_.type == RequestType::kPeek)
+    return position().first_barrier == kNone ? EndIfNothingToJoin().value_or(Answer{}) : Answer{};
   if (request_.type == RequestType::kGather) return std::nullopt;
   if (request_.type == RequestType::kJoin) return TryAnswerJoin();
   return request_.type == RequestType::kFinish ? TryAnswerFinish() : TryAnswerBarrier();
@@ -455,22 +459,27 @@ std::optional<Answer> LocalMember::TryAnswerJoin() {
   if (!values.has_value()) return std::nullopt;
   std::erase_if(*values, [](const auto& each) { return each.second.empty(); });
   if (!values->empty()) return Answer{.key = request_.key, .values = *std::move(values)};
-  if (assignment_.HasPlainLoop()) return TooLateToJoin();  // nobody can join the others' loop
-  if (std::ranges::none_of(membership_.ranked(), [](const auto& each) {
-        return Trains(each.second->status) && each.second->status.loop == Loop::kJoinable;
-      })) {
-    const bool has_ended = std::ranges::any_of(membership_.all(), [this](const auto& each) {
-      return each.second.status.has_finished &&
-             each.second.position().generation == position().generation;
-    });
-    if (position().keeps_size != 0 && !has_ended)
-      return JoinAgain("the others have stopped before this machine was ready to train");
-    return Answer{.type = AnswerType::kExcluded,
-                  .text = "the job has ended before this machine was ready to train"};
-  }
+  if (std::optional<Answer> end = EndIfNothingToJoin()) return end;
   status_.position.first_barrier = kNone;
   RequestJoinState();
   return std::nullopt;
+}
+
+// A late machine must give its rank back when the others have left, or they could not restart.
+std::optional<Answer> LocalMember::EndIfNothingToJoin() const {
+  if (assignment_.HasPlainLoop()) return TooLateToJoin();  // nobody can join the others' loop
+  const auto is_joinable = [](const auto& each) {
+    return Trains(each.second->status) && each.second->status.loop == Loop::kJoinable;
+  };
+  if (std::ranges::any_of(membership_.ranked(), is_joinable)) return std::nullopt;
+  const bool has_ended = std::ranges::any_of(membership_.all(), [this](const auto& each) {
+    return each.second.status.has_finished && !each.second.status.was_signalled &&
+           each.second.position().generation == position().generation;
+  });
+  if (position().keeps_size != 0 && !has_ended)
+    return JoinAgain("the others have stopped before this machine was ready to train");
+  return Answer{.type = AnswerType::kExcluded,
+                .text = "the job has ended before this machine was ready to train"};
 }
 
 // Tells the user what a long request waits for. At the end and after an average a long wait is

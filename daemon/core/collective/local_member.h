@@ -90,6 +90,7 @@ class LocalMember {
   std::optional<Answer> TryAnswer();
   std::optional<Answer> TryAnswerEnter();
   std::optional<Answer> TryAnswerJoin();
+  std::optional<Answer> EndIfNothingToJoin() const;
   std::optional<Answer> TryAnswerGather(std::map<uint32_t, std::string> values);
   std::optional<Answer> TryAnswerBarrier();
   std::optional<Answer> TryAnswerFinish();

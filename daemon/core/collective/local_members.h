@@ -38,6 +38,7 @@ class LocalMembers {
   // To be called several times a second.
   void Tick();
 
+  bool empty() const { return members_.empty(); }
   // Whether the daemon must stay a moment longer, to tell the others that a member has left.
   bool IsAnnouncingDeparture() const;
   // Whether a script has lately called a collective. The daemon then keeps the link's queue of

@@ -38,8 +38,8 @@ constexpr absl::Duration kFailTogether = absl::Seconds(8);
 constexpr absl::Duration kFreeRankTimeout = absl::Seconds(40);
 // A candidate says what it waits for only after this time, by which it has heard of the others.
 constexpr absl::Duration kNoticeDelay = absl::Seconds(3);
-// A world that could still get better begins when no machine has come for this long. The first one
-// waits as long as torchrun's last call. A restart only waits for a launcher to restart its script.
+// How long a world waits that could still get better. The first one waits as long as torchrun's
+// last call. A restart only waits for a launcher to restart its script.
 constexpr absl::Duration kLastCall = absl::Seconds(30);
 constexpr absl::Duration kLastCallOfRestart = absl::Seconds(5);
 
@@ -154,7 +154,10 @@ void RankAssignment::AdvanceCandidate(absl::Time now) {
     return;
   }
   const NextWorld next = PlanNextWorld(own_, membership_);
-  if (std::exchange(last_present_, next.present) != next.present) last_change_at_ = now;
+  // Machines that keep coming must not put the first start off, once it has enough.
+  const bool is_last_call = !next.is_restart && last_present_ >= next.needed;
+  if (std::exchange(last_present_, next.present) != next.present && !is_last_call)
+    last_change_at_ = now;
   if (!MayStartWorld(next, now)) return;
   // The founder's own id names the new world, and an empty Grant gives it rank 0.
   TakeRank({.machines = next.machines,
@@ -175,6 +178,7 @@ void RankAssignment::Advance(absl::Time now) {
     return each.second->status.loop == Loop::kRestartable;
   });
   if (candidates.empty() || own_.loop == Loop::kRestartable || restarts) return;
+  if (own_.deals && MayRestart(own_, membership_)) return;  // this world is about to end
   if (granter_.IsInCharge()) granter_.GrantRanks(candidates, join_info);
 }
 

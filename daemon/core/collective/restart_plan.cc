@@ -64,6 +64,7 @@ NextWorld PlanNextWorld(const MemberStatus& own, const RemoteMembers& others) {
   NextWorld next{.present = participants.size()};
   std::set<uint64_t> requested_ranks;
   uint64_t without_request = 0;
+  uint64_t in_joinable_loop = 0;
   for (const MemberStatus* each : participants) {
     const MemberPosition& position = each->position;
     if (position.node_rank == kNone) {
@@ -73,6 +74,7 @@ NextWorld PlanNextWorld(const MemberStatus& own, const RemoteMembers& others) {
     }
     next.machines_min = std::max(next.machines_min, position.machines_min);
     next.needed = std::max(next.needed, position.machines_needed);
+    in_joinable_loop += position.is_joinable;
     next.keeps_size |= position.keeps_size != 0;
     next.is_restart |= position.has_rank() || position.last_generation != 0;
     next.saved_step = std::max(next.saved_step, each->saved_step);
@@ -82,7 +84,9 @@ NextWorld PlanNextWorld(const MemberStatus& own, const RemoteMembers& others) {
   const bool has_minimum = next.machines_min < machines_max;
   const bool is_elastic = has_minimum || next.keeps_size;
   next.needed = std::max(next.needed, is_elastic && !has_minimum ? 1 : next.machines_min);
-  const uint64_t founders = std::min(next.present, machines_max);
+  // A new machine would make the others wait for its copy of the checkpoint, so it joins later.
+  const uint64_t wanted = in_joinable_loop != 0 ? std::max(in_joinable_loop, next.needed) : kNone;
+  const uint64_t founders = std::min({next.present, machines_max, wanted});
   next.machines = next.keeps_size ? machines_max : founders;
   next.vacancies = next.machines - founders;
   const uint64_t usable = is_elastic ? next.present : requested_ranks.size() + without_request;

@@ -197,7 +197,11 @@ void ExactAgreement::EndWithoutMean(ConsensusState state) {
 // Turns the decision into a tree, unless this replica is alone or another member has planned
 // differently. decision.members indexes into `numbers`. absent_ gets the other live replicas.
 void ExactAgreement::PlanTree(ConsensusDecision decision, absl::Span<const uint32_t> numbers) {
-  if (numbers.size() == 1) return Withdraw("");  // alone in the run; an empty reason is not logged
+  // A replica that is alone agrees by gossip at once. That would wait for one that is about to
+  // join.
+  const auto is_present = [this](const auto& each) { return IsPresent(each.second); };
+  if (numbers.size() == 1 && std::ranges::count_if(run_->members(), is_present) == 1)
+    return Withdraw("");  // an empty reason is not logged
   if (decision.members.size() == 1) {
     EndWithoutMean(ConsensusState::kNobodyCame);
     meeting_ = std::move(decision);

@@ -88,9 +88,11 @@ bool KnowsEndOf(MachineId machine, const JobRecord& theirs, const JobRecord& our
 
 }  // namespace
 
-Job::Job(const Launch& launch, NodeContext* context, const RunTable* runs)
+Job::Job(const Launch& launch, NodeContext* context, const RunTable* runs,
+         const collective::LocalMembers* ddp_members)
     : context_(context),
       runs_(*runs),
+      ddp_members_(*ddp_members),
       started_at_(context->now()),
       launch_(launch),
       replicated_(launch, /*new_id=*/context->self().session, started_at_) {}

@@ -28,6 +28,7 @@
 #include <vector>
 
 #include "absl/time/time.h"
+#include "daemon/core/collective/local_members.h"
 #include "daemon/core/job/replicated_job_record.h"
 #include "daemon/core/messages/job_record.h"
 #include "daemon/core/node/node_context.h"
@@ -46,8 +47,9 @@ struct JobOrders {
 
 class Job {
  public:
-  // `context` and `runs` must outlive this.
-  Job(const Launch& launch, NodeContext* context, const RunTable* runs);
+  // The pointers must outlive this.
+  Job(const Launch& launch, NodeContext* context, const RunTable* runs,
+      const collective::LocalMembers* ddp_members);
   Job(const Job&) = delete;
   Job& operator=(const Job&) = delete;
 
@@ -143,6 +145,7 @@ class Job {
 
   NodeContext* const context_;
   const RunTable& runs_;
+  const collective::LocalMembers& ddp_members_;
   const absl::Time started_at_;
   Launch launch_;                   // as the own launcher has last reported it
   ReplicatedJobRecord replicated_;  // what the daemons tell each other

@@ -122,8 +122,9 @@ std::string Job::Obstacle(const Run& run, const std::vector<ReplicaId>& waiting)
     return "waits for a trainer of the job's first machine, or for one with a checkpoint: a "
            "machine that joins does not begin from untrained weights";
   }
-  // The missing trainer may have left the run with better weights, and be about to finish.
-  if (!awaited_address.empty())
+  // The missing trainer may have left the run with better weights, and be about to finish. Under
+  // --ddp the machines have agreed on who begins, and the others cannot come before that.
+  if (!awaited_address.empty() && ddp_members_.empty())
     return absl::StrCat("waits until the trainer at ", awaited_address, " comes or ends");
   return "";
 }

@@ -169,7 +169,7 @@ class NodeCore::Impl final : public NodeContext, private MeshHost {
   collective::LocalMembers ddp_members_{this};
 
   // What happens to them.
-  Job job_{options_.launch, this, &runs_};
+  Job job_{options_.launch, this, &runs_, &ddp_members_};
   EndedRuns ended_runs_{this, &runs_, &replicas_};
   StartGate start_gate_{this, &replicas_};
   Founding founding_{this, &replicas_, &start_gate_, &job_};

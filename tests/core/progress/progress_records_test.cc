@@ -12,6 +12,7 @@
 #include "daemon/core/progress/link_load_meter.h"
 #include "daemon/core/progress/lost_machine_log.h"
 #include "daemon/core/progress/pace_meter.h"
+#include "daemon/core/progress/sample_counts.h"
 
 namespace weightmesh {
 namespace {
@@ -183,6 +184,15 @@ TEST(LostMachineLog, RemembersTheLastMachinesThatWereReplaced) {
   }
   ASSERT_EQ(log.List().size(), kLostMachinesMax);
   EXPECT_EQ(log.List().front().step, 10U);
+}
+
+TEST(SampleCounts, AreThoseOfTheFurthestMachineThatKnowsOfALoss) {
+  const auto with = [](uint64_t read, uint64_t repeated, uint64_t unread) {
+    return ReplicaFate{.ranks = {.samples = {read, repeated, unread}}};
+  };
+  EXPECT_EQ(ReportSamples({with(0, 0, 0)}).finding, "");
+  EXPECT_EQ(ReportSamples({with(96, 0, 0), with(88, 4, 8), with(60, 0, 20)}).finding,
+            "88 samples read, 4 of them twice, and 8 skipped");
 }
 
 }  // namespace

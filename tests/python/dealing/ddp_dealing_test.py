@@ -27,13 +27,27 @@ class Transformers(FleetTest):
         self.assertRegex(self.fleet[0].errors(), r"summary: 30\d\d samples read, \d+ .* 0 skipped")
 
     def test_the_next_machine_becomes_rank_0(self):
-        self.start_job(self.base._replace(keeps_best=self.base.framework != "lightning"), 2, [1, 1])
+        script = self.base._replace(epochs=3, keeps_best=self.base.framework == "transformers")
+        self.start_job(script, 3, [1, 1, 1])
         self.run_until(60)
         self.lose(0)
         self.finish()
-        self.assert_as_without_failures(2, repeated_steps=10)
+        self.assert_as_without_failures(3, repeated_steps=10)
         for best, delivered in self.found("best"):
             self.assertAlmostEqual(best, delivered, places=2)
+
+    def test_rank_0_is_lost_while_a_machine_joins(self):
+        self.start_job(self.base._replace(epochs=4), 3, [1, 1, 1])
+        self.run_until(10)
+        self.lose(2)
+        self.run_until(20)
+        late = self.add()
+        self.await_true(lambda: self.found("ready", late))
+        self.lose(0)
+        with self.crawling():
+            self.await_true(lambda: self.found("read", late))
+        self.finish()
+        self.assert_as_without_failures(3, repeated_steps=15)
 
     def test_an_elastic_job_begins_with_one_machine_in_the_whole_world(self):
         self.start_job(self.base._replace(passes=1), "1:2", [2])

@@ -17,6 +17,7 @@ from launcher.launches import eventually
 from lifecycle.trainer_jobs import SAVE_STEPS, SCRIPT, PlainJobTest
 
 RESTARTS = "--max-restarts=1"
+UNDEALT = "--exact-collectives"  # dealing/ tests the Trainers whose work the others take over
 
 
 class FleetTest(PlainJobTest):
@@ -148,13 +149,14 @@ class Transformers(FleetTest):
     def test_a_new_rank_0_resumes_and_delivers_the_best_model(self):
         variables = {"STEPS": "100", "HABITS": "keeps_best"}
         (self.folder / "hold").touch()
-        first, second = self.begin_all(RESTARTS, **variables)
+        first, second = self.begin_all(RESTARTS, UNDEALT, **variables)
         self.await_step(first, 0, 2 * SAVE_STEPS + 1)
         manifests = lambda: list(self.disk(1).glob(".weightmesh-saves-*.backup"))  # noqa: E731
         eventually(lambda: any("checkpoint-80" in x.read_text() for x in manifests()), manifests)
         self.lose_for_good(first, 0)
         (self.folder / "hold").unlink()
-        replacement = self.begin(2, RESTARTS, f"--join=127.0.0.2:{self.port}", **variables)
+        join = f"--join=127.0.0.2:{self.port}"
+        replacement = self.begin(2, RESTARTS, UNDEALT, join, **variables)
         for launch in second, replacement:
             self.assert_ends(launch, 0)
         self.assertEqual([each[0] for each in self.notes(2, "step")], list(range(80, 100)))
@@ -168,7 +170,7 @@ class Lightning(FleetTest):
     way = "ddp-lightning"
 
     def test_all_restart_from_the_last_checkpoint_after_a_crash(self):
-        launches = self.begin_all(RESTARTS, STEPS="200")
+        launches = self.begin_all(RESTARTS, UNDEALT, STEPS="200")
         self.await_step(launches[1], 1, SAVE_STEPS + 1)
         (self.folder / "crash1").touch()
         for launch in launches:

@@ -35,6 +35,7 @@ struct Script {
   uint64_t averages_every = 0;          // steps; there is also an average at the end
   absl::Duration evaluation_time = {};  // after each of its own averages
   absl::Duration load_time = {};
+  uint64_t join_peeks = 0;   // a late machine waits so many seconds for weights, and peeks in each
   size_t padding_bytes = 0;  // added to each value of ValueOf
   uint64_t source = kNone;   // for a broadcast: the node rank whose value is required
   uint64_t timeout_ms = 0;   // how long the others wait for this script; 0: forever
@@ -70,6 +71,7 @@ class ScriptedAgent {
                  .machines_needed = former.machines_needed,
                  .last_generation = former.generation,
                  .keeps_size = former.keeps_size,
+                 .is_joinable = former.is_joinable,
                  .node_rank = requested_rank},
         sim_(*sim),
         node_(sim->node(node)) {
@@ -130,6 +132,11 @@ class ScriptedAgent {
   }
   // A late machine gets its step from the daemon, and `count_` from another agent's value.
   void Join() {
+    if (script.join_peeks != 0) {
+      --script.join_peeks;
+      return Sleep(absl::Seconds(1),
+                   [this] { SendRequest({RequestType::kPeek}, "", [this] { Join(); }); });
+    }
     SendRequest({RequestType::kJoin}, "", [this] {
       step = last.key.step;
       count_ = std::stoull(last.values.begin()->second);

@@ -45,6 +45,7 @@ class ModuleWeights(Weights):
     """
 
     allows_open_graphs = False  # a mix may come between a forward and a backward pass
+    is_idle = False  # steps are counted, but nothing has been trained yet
 
     def __init__(self, module: torch.nn.Module, frozen: bool, master_weights, local=(), share_moments: bool = False):
         if master_weights is not None and not callable(master_weights):
@@ -237,7 +238,9 @@ class ModuleWeights(Weights):
             self._places, self._samples = places, None
             self._raise_versions = _version_raiser(self._values)
         self._undoing.before_mix()
-        self._untrained[: len(self._owners)] = [not value.requires_grad for value in self._owners]
+        self._untrained[: len(self._owners)] = [
+            self.is_idle or not value.requires_grad for value in self._owners
+        ]
         self.loaded.learning_rate = self.optimizers.rate() if self._updates.sums_decay else 0
         self.loaded.decay = self._updates.decays(self._owners, masters)
         if self.memory != _library.CUDA:

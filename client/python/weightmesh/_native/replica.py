@@ -281,7 +281,8 @@ class Replica:
                 self._handle, weights, epsilon, timeout_ms, done
             )
         if status == _library.NO_CONSENSUS:
-            _log.warning("no consensus: %s", _library.message(self._handle))
+            extra = {"is_about_minority": bool(done.is_partial)}
+            _log.warning("no consensus: %s", _library.message(self._handle), extra=extra)
         if done.warning:
             _log.warning("%s", done.warning.decode())
         in_mesh = self._update_status(status)

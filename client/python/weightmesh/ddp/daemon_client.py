@@ -154,6 +154,7 @@ class Membership(NamedTuple):
     nnodes_needed: int  # for the next start, if that is more than nnodes_min
     last_generation: int  # of the start before this one
     keeps_size: int  # 1: each start has nnodes_max node ranks, also with fewer machines
+    is_joinable: int  # 1: a late machine could join the last start while it trained
     vacancies: int  # this start has begun without the last so many node ranks
     node_rank: int
     generation: int = 0  # identifies this start of the job; 0 until there is a node rank
@@ -234,6 +235,7 @@ class DaemonClient:
             nnodes_needed=last.nnodes_needed if last else 0,
             last_generation=last.generation if last else 0,
             keeps_size=last.keeps_size if last else 0,
+            is_joinable=last.is_joinable if last else 0,
             vacancies=0,
             node_rank=NONE if node_rank is None else node_rank,
         )

@@ -208,7 +208,11 @@ class Ending:
         """Writes the framework's checkpoint, or else the plain state_dict."""
         ranks = WorldRanks(self._agent, self._collectives)
         if self._framework_saves():
-            path = self._loop.save(ranks, is_last=plan.write == WriteKind.LAST)
+            writers = ranks
+            # Each machine has all that a checkpoint holds, so a restart need not wait for a copy.
+            if plan.sequel == Sequel.RESTART and self._replica.config.is_joinable:
+                writers = ranks.lead_each_disk(self._loop.checkpoint_folder())
+            path = self._loop.save(writers, is_last=plan.write == WriteKind.LAST)
             return ranks.on_first(lambda: Saved.at(self._loop.step(), path))
         # Under FSDP2 the other local ranks hand their shards to the writer.
         self._rescue.help_writer()

@@ -66,8 +66,12 @@ class Equalizer:
         # The Mesh first catches up with the script's step, but only if all machines are at the same
         # step. A machine that is ahead would wait for the next sync of the others.
         is_in_step = len({(each.step, each.mesh_step) for each in votes.values()}) == 1
+        mesh_step = self._replica.steps
         if is_in_step and not any(each.has_reset for each in votes.values()):
             self._replica.advance_to(step)
+        elif self._agent.is_joining and any(x.mesh_step > mesh_step for x in votes.values()):
+            # The step of a late machine's weights may have had its average already.
+            self._replica.advance_to(mesh_step + 1 - self._replica.config.step_offset)
         self._replica.average()
         is_equal = self._verify(key, self._models.broadcast_buffers())
         self.watch.after_average(key.step)

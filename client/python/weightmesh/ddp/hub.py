@@ -31,6 +31,7 @@ from ..launcher.messages import Stop, say
 from .checkpoint_backup import CheckpointBackup
 from .daemon_client import DaemonClient, Op, Poll, Reader, Reply, Request, pack_strings
 from .inner_launch import Handover, Workers
+from .keys import Key
 from .layout import Layout
 from .plan import Plan
 from .stragglers import Stragglers
@@ -43,6 +44,7 @@ SIGNAL_MARK = "signal"  # the agent has got a signal
 SAVE_MARK = "save"
 UNDEALT_MARK = "undealt"  # the Trainer's work cannot be dealt; the file says why, as JSON
 _SOCKET = "hub"
+_PEEK_SECONDS = 1
 # A rank makes these requests without the others.
 _OF_ONE_RANK = Op.BEGIN, Op.PEEK, Op.FINISH
 # A rank can go on without these. To end a deadlock, they get an empty reply in this order.
@@ -103,6 +105,7 @@ class Hub:
     ) -> None:
         self._folder, self._daemon, self._node, self._backup = folder, daemon, node, backup
         self._has_checked_sizes = False
+        self._peeked_at = time.monotonic()
         self._listener = socket.socket(socket.AF_UNIX)
         with _address_in(folder) as address:
             self._listener.bind(address)
@@ -133,6 +136,7 @@ class Hub:
             if connection in ready:
                 self._receive(rank)
         self._expire_requests()
+        self._watch_job_while_joining()
         if not self._requests:
             return
         still_working = set(range(len(self._node.ranks))).difference(ended, self._requests)
@@ -206,6 +210,13 @@ class Hub:
         if not self._has_checked_sizes and any(reply.values.values()):
             self._check_sizes(reply)
         return reply
+
+    def _watch_job_while_joining(self) -> None:
+        """Lets the daemon end the ranks of a late machine, which may wait for weights in vain."""
+        is_joining = self._node.run_info and not self._daemon.has_begun
+        if is_joining and time.monotonic() > self._peeked_at + _PEEK_SECONDS:
+            self._peeked_at = time.monotonic()
+            self._daemon.request(Request(Op.PEEK, Key()))
 
     def _check_sizes(self, reply: Reply) -> None:
         """Raises Stop if another machine has a different number of ranks than assumed.

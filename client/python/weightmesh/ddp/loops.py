@@ -64,6 +64,10 @@ class Loop:
         """The newest training loss, if it is time to show one."""
         return None
 
+    def checkpoint_folder(self) -> str:
+        """The path or URL below which `save` writes."""
+        raise NotImplementedError
+
     def save(self, ranks: Ranks, is_last: bool) -> str:
         """Writes the framework's checkpoint. All ranks call it, and all get its path or the error.
 
@@ -137,6 +141,9 @@ class _Transformers(Loop):
         history = reversed(self._trainer.state.log_history)
         entries = itertools.takewhile(lambda each: each.get("step") == self.step(), history)
         return next((float(each["loss"]) for each in entries if "loss" in each), None)
+
+    def checkpoint_folder(self) -> str:
+        return str(self._trainer.args.output_dir)
 
     def save(self, ranks: Ranks, is_last: bool) -> str:
         trainer = self._trainer
@@ -239,10 +246,12 @@ class _Lightning(Loop):
         names = sorted(filter(_TRAINING_LOSS.fullmatch, metrics), key=len)
         return float(metrics[names[-1]]) if names else None
 
+    def checkpoint_folder(self) -> str:
+        callback = self._trainer.checkpoint_callback
+        return str(getattr(callback, "dirpath", None) or self._trainer.default_root_dir)
+
     def save(self, ranks: Ranks, is_last: bool) -> str:
-        trainer = self._trainer
-        folder = getattr(trainer.checkpoint_callback, "dirpath", None) or trainer.default_root_dir
-        path = os.path.join(folder, "last.ckpt")
+        trainer, path = self._trainer, os.path.join(self.checkpoint_folder(), "last.ckpt")
         with _noting_for_resume(trainer, is_last):
             save_with_lightning(trainer, ranks, path)
         return path

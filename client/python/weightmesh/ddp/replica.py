@@ -69,6 +69,7 @@ class RunConfig(NamedTuple):
     step_offset: int  # the step of the Mesh, minus the steps that this process has counted
     length: int  # the run's last step; 0 if it is unknown
     is_joinable: bool  # a late machine can join, because its loop can be moved to the others' step
+    needs_all_updates: bool = True  # the syncs wait for a very slow link, which has data of its own
 
     def is_at_last_step(self, passes: Passes) -> bool:
         """Whether the script has finished the last update of a run whose length is known."""
@@ -78,6 +79,11 @@ class RunConfig(NamedTuple):
 def _concerns_script(record: logging.LogRecord) -> bool:
     """A log filter that drops advice on how to call the Mesh, which this script never does."""
     return not is_about_mesh_calls(record)
+
+
+def _is_not_about_minority(record: logging.LogRecord) -> bool:
+    """A log filter for a job that ends by itself where another side may have trained on."""
+    return not getattr(record, "is_about_minority", False)
 
 
 class Replica(Mesh):
@@ -103,9 +109,14 @@ class Replica(Mesh):
     ) -> None:
         self._resumed_course = resumed_course and {**resumed_course, "step": start_step}
         logging.getLogger("weightmesh").addFilter(_concerns_script)
+        if config.needs_all_updates:
+            logging.getLogger("weightmesh").addFilter(_is_not_about_minority)
         self.config, self._is_awaited = config, is_awaited
         # The last sync has brought weights of our step or a later one. See `_count_step`.
         self._is_behind_others = False
+        # A late machine passes the steps before this one without training. The library must not
+        # take their tiny moves for the normal size of an update.
+        self.first_trained_step = _NO_STOP if start_step is None else 0
         modules = models.begin_run()
         wrapped = modules if len(modules) > 1 else modules[0]
         self.model: torch.nn.Module = unwrap(wrapped, in_group=True)
@@ -154,11 +165,12 @@ class Replica(Mesh):
             weights.keep_copies_on_host()
         return weights
 
-    def _start(self, *arguments: object) -> None:
+    def _start(self, init: str, options: dict[str, object], *rest: object) -> None:
         """Overrides Mesh: starts the run with the course of the script's resumed checkpoint."""
         # Mesh._start resumes from `_record`, which usually comes from a checkpoint of the Mesh.
         self._record = cast(Any, self._resumed_course)
-        super()._start(*arguments)  # type: ignore[no-untyped-call]
+        options = {**options, "needs_all_updates": int(self.config.needs_all_updates)}
+        super()._start(init, options, *rest)  # type: ignore[no-untyped-call]
 
     def course(self) -> Course:
         """The state of the sync schedule and the outer optimizer, which a resume needs."""
@@ -187,6 +199,7 @@ class Replica(Mesh):
                 for _ in range(count):
                     if self.steps < target:  # one call may skip steps; see `_count_step`
                         course.add_to_lap(seconds)
+                        self._weights.is_idle = self.steps < self.first_trained_step
                         self.step()
         finally:
             self._waiting.ends_wait = bool  # the default, which always returns False

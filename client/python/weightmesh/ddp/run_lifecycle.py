@@ -106,7 +106,8 @@ class RunLifecycle:
             deals = self.dealing.is_in_loop and self.collectives.has_recorded_all
             is_joinable = (agent.plan.keeps_going or deals) and is_first_run and loop.is_joinable
             is_joinable = is_joinable and self._models.are_joinable()
-            config = RunConfig(run_id, nnodes, offset, start.length, is_joinable)
+            needs_all = not agent.plan.keeps_going
+            config = RunConfig(run_id, nnodes, offset, start.length, is_joinable, needs_all)
             return Replica(self._models, config, group, start.step, self._is_awaited, start.course)
 
         # `found_run` agrees on the run's name and size with the other machines.
@@ -131,11 +132,15 @@ class RunLifecycle:
             )
             self._open_run(replica, loop)
             # The others are interrupted for this all-gather, and one of them sends its position.
-            reply = agent.request(Op.JOIN)
+            try:
+                reply = agent.request(Op.JOIN)
+            except SystemExit:  # the others have left, so no average can follow
+                self._leave_run()
+                raise
             data = next(filter(None, agent.values_by_rank(reply).values()))
             position, deal = join_state.read_position(data, agent, loop)
             self._passes.step = reply.key.step
-            step = config.step_offset + self._passes.step
+            step = replica.first_trained_step = config.step_offset + self._passes.step
             self.dealing.join(deal, step)
             self._begin_training(agent.run_info, agent.plan.restarts and deal is not None, loop)
         log(f"this machine trains as node rank {agent.node_rank}, from step {step} on")

@@ -11,7 +11,9 @@ rank's place in the job, and reaches the other machines.
 
 from __future__ import annotations
 
+import contextlib
 import pickle
+from pathlib import Path
 from typing import Callable, TypeVar
 
 from .._ranks.ranks import Ranks
@@ -28,9 +30,31 @@ class WorldRanks(Ranks):
     """
 
     def __init__(self, agent: AgentClient, collectives: Collectives) -> None:
-        self._collectives = collectives
+        self._agent, self._collectives = agent, collectives
         self.rank = 0 if agent.is_lowest else agent.rank
         self.count = agent.world_size
+
+    def lead_each_disk(self, folder: str) -> WorldRanks:
+        """Returns ranks of which one counts as rank 0 on each disk that has such a `folder`.
+
+        Each machine leaves a file there, and leads unless it sees that of a lower one.
+        """
+        agent, leaders = self._agent, WorldRanks(self._agent, self._collectives)
+        if "://" in folder:
+            return leaders
+        marks = [Path(folder, f".weightmesh-{agent.generation:x}-{k}") for k in range(agent.nnodes)]
+        own = marks[agent.node_rank]
+        if agent.local_rank == 0:
+            with contextlib.suppress(OSError):
+                own.parent.mkdir(parents=True, exist_ok=True)
+                own.touch()
+        self.on_all(bool)
+        if agent.local_rank == 0 and next(filter(Path.exists, marks), None) == own:
+            leaders.rank = 0
+        self.on_all(bool)
+        with contextlib.suppress(OSError):
+            own.unlink()
+        return leaders
 
     def on_all(self, act: Callable[[], T]) -> list[T]:
         """Returns the results of all present ranks.
