@@ -25,7 +25,8 @@ weightmesh_python_tests(CI bucket NEEDS module:numpy module:s3fs module:moto)
 weightmesh_python_tests(CI brief checkpoint_shards ddp_sharded shards LONG ddp_sharded_faults global_ranks
   NEEDS module:torch module:torch.distributed.fsdp._fully_shard)
 weightmesh_python_tests(LONG integrations_lightning NEEDS module:lightning)
-weightmesh_python_tests(CI ddp_fleet LONG ddp_dealing NEEDS module:lightning module:transformers module:accelerate)
+weightmesh_python_tests(CI ddp_fleet LONG ddp_dealing ALL ddp_dealing_sweep
+  NEEDS module:lightning module:transformers module:accelerate)
 weightmesh_python_tests(CI ddp_transformers integrations_transformers mapped_weights
   NEEDS module:torch module:transformers module:accelerate)
 weightmesh_python_tests(ALL regime_models NEEDS module:torch module:transformers)
