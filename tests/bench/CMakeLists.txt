@@ -31,6 +31,9 @@ set_source_files_properties(stream_kernels.cc PROPERTIES COMPILE_OPTIONS $<$<NOT
 weightmesh_benchmark(owner_bench SOURCES owner_bench.cc LIBRARIES weightmesh_client_objects)
 weightmesh_benchmark(protocol_bench SOURCES protocol_bench.cc LIBRARIES weightmesh_client_objects)
 weightmesh_benchmark(core_bench SOURCES core_bench.cc LIBRARIES weightmesh_sim)
+weightmesh_benchmark(spot_bench SOURCES spot_bench.cc LIBRARIES weightmesh_sim)
+target_compile_definitions(spot_bench PRIVATE
+  SPOT_TRACE="${CMAKE_CURRENT_SOURCE_DIR}/pytorch/spot_trace.csv")
 
 add_library(weightmesh_bench_pull STATIC
   pull_peers.cc pull_peers.h ucx_pair.cc ucx_pair.h)

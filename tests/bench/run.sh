@@ -63,6 +63,7 @@ declare -A rows_of=(
   [gpu_counts]="global-waits global-bus"
   [checkpoints]="checkpoint"
   [core_bench]="schedule core-steps"
+  [spot_bench]="spot-goodput"
   [pull_bench]="pull"
   [link_bench]="link"
   [process_bench]="round-latency step-overhead idle replica-memory"
@@ -77,7 +78,7 @@ benchmarks=()
 gpu=
 if ldconfig -p | grep -q 'libcuda\.so\.1'; then gpu=gpu_bench; fi  # only where there is a driver
 for benchmark in $gpu memory_bench fragment_bench global_bench owner_bench protocol_bench \
-                 core_bench pull_bench link_bench process_bench checkpoints \
+                 core_bench spot_bench pull_bench link_bench process_bench checkpoints \
                  overlap_pace membership_bench churn_bench join_bench mesh_bench model_bench host_copies gpu_counts; do
   for beginning in ${rows_of[$benchmark]}; do
     if [[ "$beginning" == "$only"* || "$only" == "$beginning"* ]]; then

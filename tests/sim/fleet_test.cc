@@ -2,20 +2,18 @@
 // come and go: when a loss ends the script, who is named, and which world follows.
 //
 // An *agent* is the process that replaces torchrun on a machine, and a *world* is one start of the
-// script on all machines. Each machine here has a node of its own. As real agents do, it enters
-// again when its daemon tells it to restart.
+// script on all machines.
+#include "tests/sim/world/fleet.h"
+
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 
 #include <algorithm>
-#include <deque>
-#include <map>
 #include <set>
 
 #include "daemon/core/base/hash.h"
 #include "daemon/core/collective/remote_members.h"
 #include "daemon/core/collective/step_barrier.h"
-#include "tests/sim/world/scripted_agent.h"
 #include "tests/testing/environment.h"
 
 namespace weightmesh::collective::fleet_test {
@@ -25,7 +23,6 @@ using ::testing::Contains;
 using ::testing::ElementsAre;
 using ::testing::HasSubstr;
 
-constexpr uint32_t kNodes = 8;
 constexpr Script kFixed = {.steps = 1'000'000, .gathers_every = 5, .keeps_going = false};
 
 Script Restartable(uint64_t machines_min, uint64_t machines_max) {
@@ -36,106 +33,15 @@ Script Restartable(uint64_t machines_min, uint64_t machines_max) {
   return script;
 }
 
-class Fleet {
- public:
-  // Starts the first `count` machines. Only the first asks for a rank, and knows the job's MIN.
-  Fleet(const Script& given, uint32_t count, uint64_t seed = 1)
-      : script(given), sim(Options(seed)) {
-    sim.StartNodes();
-    sim.RunFor(absl::Seconds(3));
-    Enter(0, 0, script, {});
-    for (uint32_t node = 1; node < count; ++node) Add(node);
-  }
-
-  ScriptedAgent& Add(uint32_t node) {
-    if (!sim.node(node).process().is_up()) sim.node(node).Start();
-    Script own = script;
-    own.machines_min = 0;
-    return Enter(node, kNone, own, {});
-  }
-  // The machine's port then refuses connections.
-  void KillMachine(uint32_t node) {
-    on[node]->is_over = true;
-    sim.node(node).Kill();
-  }
-  void CutOff(const std::set<uint32_t>& side) {
-    sim.Part([side](uint32_t a, uint32_t b) { return side.contains(a) != side.contains(b); });
-  }
-
-  void RunFor(absl::Duration time) {
-    for (const absl::Duration end = sim.elapsed() + time; sim.elapsed() < end;) {
-      sim.RunFor(absl::Milliseconds(250));
-      for (const auto& [node, agent] : on) {
-        if (!agent->is_over && agent->last.may_restart) RestartWorld(agent->position.generation);
-        const bool must_restart =
-            agent->last.type == AnswerType::kLost && agent->last.recovery != Recovery::kSaveAndFail;
-        if (must_restart && sim.node(node).process().is_up()) EnterAgain(node);
-      }
+void ExpectOnlyExactResults(const Fleet& fleet) {
+  for (const ScriptedAgent& agent : fleet.agents) {
+    for (const auto& [key, values] : agent.results) {
+      // An agent checks the first gather by itself.
+      if (key == Key{}) continue;
+      ASSERT_EQ(values.size(), agent.position.machines);
     }
   }
-
-  // The sizes of the worlds in which some machine takes a step within the next seconds.
-  std::vector<uint64_t> TrainingWorlds() {
-    std::map<const ScriptedAgent*, uint64_t> before;
-    for (const auto& [node, agent] : on) before[agent] = agent->step;
-    sim.RunFor(absl::Seconds(3));
-    std::map<uint64_t, uint64_t> sizes;
-    for (const auto& [agent, step] : before) {
-      if (agent->step > step) sizes[agent->position.generation] = agent->position.machines;
-    }
-    std::vector<uint64_t> found;
-    found.reserve(sizes.size());
-    for (const auto& [generation, size] : sizes) found.push_back(size);
-    return found;
-  }
-
-  void ExpectOnlyExactResults() const {
-    for (const ScriptedAgent& agent : agents) {
-      for (const auto& [key, values] : agent.results) {
-        // An agent checks the first gather by itself.
-        if (key == Key{}) continue;
-        ASSERT_EQ(values.size(), agent.position.machines);
-      }
-    }
-  }
-
-  Script script;
-  sim::Simulator sim;
-  std::deque<ScriptedAgent> agents;       // in the order of their entries
-  std::map<uint32_t, ScriptedAgent*> on;  // the newest agent of each node
-
- private:
-  static sim::SimOptions Options(uint64_t seed) {
-    sim::SimOptions options;
-    options.nodes = kNodes;
-    options.seed = seed;
-    options.control_delay = absl::Milliseconds(50);
-    return options;
-  }
-  ScriptedAgent& Enter(uint32_t node, uint64_t rank, const Script& own,
-                       const MemberPosition& former) {
-    on[node] = &agents.emplace_back(&sim, node, Mix64(agents.size() + 1), rank, own, former);
-    return *on[node];
-  }
-  void EnterAgain(uint32_t node) {
-    const ScriptedAgent& former = *on[node];
-    if (former.last.type == AnswerType::kLost && former.last.recovery == Recovery::kJoinAgain) {
-      Add(node);
-      return;
-    }
-    Enter(node, former.position.node_rank, former.script, former.position);
-  }
-  // The ranks agree on such a restart by a gather, and then leave together.
-  void RestartWorld(uint64_t generation) {
-    for (const auto& [node, agent] : on) {
-      const MemberPosition& position = agent->position;
-      if (agent->is_over || position.generation != generation || position.first_barrier == kNone)
-        continue;
-      agent->Kill();
-      EnterAgain(node);
-    }
-  }
-};
+}
 
 TEST(SimFleet, ALossEndsTheJobAndAllNameTheSameMachine) {
   Fleet fleet(kFixed, 4);
@@ -150,7 +56,7 @@ TEST(SimFleet, ALossEndsTheJobAndAllNameTheSameMachine) {
     EXPECT_THAT(fleet.on[node]->last.text, HasSubstr(name));
     EXPECT_EQ(fleet.on[node]->present.front(), 0) << "they agree on who saves the model";
   }
-  fleet.ExpectOnlyExactResults();
+  ExpectOnlyExactResults(fleet);
 }
 
 TEST(SimFleet, AMachineMayBeSilentForAlmostAMinute) {
@@ -165,7 +71,7 @@ TEST(SimFleet, AMachineMayBeSilentForAlmostAMinute) {
   fleet.RunFor(kLostAfter + absl::Seconds(10));
   EXPECT_THAT(fleet.on[0]->last.text, HasSubstr("host3"));
   EXPECT_TRUE(std::ranges::all_of(fleet.agents, &ScriptedAgent::is_over));
-  fleet.ExpectOnlyExactResults();
+  ExpectOnlyExactResults(fleet);
 }
 
 TEST(SimFleet, ALossDuringALongEvaluationIsNotForgotten) {
@@ -502,7 +408,7 @@ TEST(SimFleet, OneWorldWithAllMachinesFollowsAnyChurn) {
     }
     fleet.RunFor(absl::Minutes(2));
     EXPECT_THAT(fleet.TrainingWorlds(), ElementsAre(std::ranges::count_if(fleet.on, is_alive)));
-    fleet.ExpectOnlyExactResults();
+    ExpectOnlyExactResults(fleet);
   }
 }
 
