@@ -3,7 +3,7 @@
 # A test has the labels of its folder and of its tier, and "builds:TARGET" for what must be built before it runs.
 set(tiers QUICK CI LONG ALL)
 # These begin first, so that no long test runs alone at the end.
-set(long_tests "^python_(undoing|ddp_scripts|ddp_faults|launcher|launcher_job|integrations_lightning)_test$")
+set(long_tests "^python_(undoing|ddp_scripts|ddp_faults|ddp_fleet|launcher|launcher_job|integrations_lightning)_test$")
 
 # weightmesh_script_test(NAME <name> TIER <tier> [NEEDS <need>...] [BUILDS <target>...] [LABELS <label>...]
 #                        [ENVIRONMENT <NAME=value>...] COMMAND <word>...)

@@ -19,6 +19,7 @@ add_library(weightmesh_core STATIC
   collective/all_gathers.cc
   collective/remote_members.cc
   collective/local_member.cc
+  collective/local_member_join.cc
   collective/rank_assignment.cc
   collective/local_members.cc
   collective/restart_plan.cc

@@ -172,8 +172,8 @@ typedef struct weightmesh_totals {
   uint64_t is_from_scratch; /* 1: the matrices have moved too far for fine-tuning */
   uint64_t dropped_updates; /* that the model is without: too late, undone by a reset, or lost */
   uint64_t regime;          /* of the run: a weightmesh_regime */
-  uint64_t
-      unsynced_steps; /* the last ones, whose training the model would lack without this replica */
+  /* The last steps, whose training the model would lack without this replica. */
+  uint64_t unsynced_steps;
 } weightmesh_totals;
 
 /* Initializes a struct of this header: sets struct_size, and all other fields to zero. */

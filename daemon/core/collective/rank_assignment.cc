@@ -54,6 +54,10 @@ Answer TooLateToJoin() {
               "machines, they restart by themselves when one returns"};
 }
 
+Answer JoinAgain(std::string cause) {
+  return {.type = AnswerType::kLost, .text = std::move(cause), .recovery = Recovery::kJoinAgain};
+}
+
 std::vector<const RemoteMember*> RankAssignment::Candidates() const {
   std::vector<const RemoteMember*> found;
   for (const auto& [id, other] : membership_.all()) {

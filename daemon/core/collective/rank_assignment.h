@@ -80,5 +80,7 @@ class RankAssignment {
 
 // The refusal for a machine that comes after the others have begun a plain loop.
 Answer TooLateToJoin();
+// Makes the agent start its script again, and enter as a new machine.
+Answer JoinAgain(std::string cause);
 
 }  // namespace weightmesh::collective

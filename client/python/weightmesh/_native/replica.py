@@ -272,8 +272,7 @@ class Replica:
     @_on_first
     def agree(self, position, epsilon: float | None, seconds: float | None) -> Result:
         """Takes part in a consensus. It waits `seconds` for the others, or a default time."""
-        if epsilon is None:
-            epsilon = _DEFAULT_EPSILON
+        epsilon = _DEFAULT_EPSILON if epsilon is None else epsilon
         done = _library.Agreement()
         with self.waiting:
             weights, timeout_ms = self._tell_position(position), int((seconds or 0) * 1000)
