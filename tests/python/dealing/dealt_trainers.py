@@ -73,9 +73,10 @@ def note_evaluation(step, network, reported):
 def train_with_transformers():
     import transformers
 
-    class Model(torch.nn.Module):
+    class Model(transformers.PreTrainedModel):
         def __init__(self):
-            super().__init__()
+            super().__init__(transformers.PretrainedConfig())
+            self.post_init()
             self.network = make_network()
 
         def forward(self, x, labels, row):

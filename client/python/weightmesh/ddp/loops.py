@@ -151,7 +151,10 @@ class _Transformers(Loop):
         stands_in = ranks.rank == 0 and not trainer.args.should_save
         saves_here = trainer.args.save_on_each_node or stands_in
         settings = replaced(trainer.args, save_only_model=False, save_on_each_node=saves_here)
-        with settings, _noting_for_resume(trainer, is_last):
+        # `save_pretrained` checks the rank once more, and would leave the weights out in silence.
+        model = getattr(trainer.model, "_orig_mod", trainer.model)  # inside torch.compile
+        on_any_rank = replaced(model, should_save_on_this_rank=bool)
+        with settings, on_any_rank, _noting_for_resume(trainer, is_last):
             return save_with_transformers(
                 trainer, ranks, lambda: trainer._save_checkpoint(trainer.model, None)
             )
