@@ -37,6 +37,7 @@ bool SetSpeeds(const std::map<uint64_t, Dealer::Report>& voters, Table& table) {
   std::ranges::sort(measured);
   const uint64_t usual = measured.empty() ? 0 : measured[measured.size() / 2];
   std::vector<double> times;
+  times.reserve(voters.size());
   for (const auto& [node, report] : voters) {
     times.push_back(
         static_cast<double>(std::max(report.pass_us != 0 ? report.pass_us : usual, kPassUsMin)));
