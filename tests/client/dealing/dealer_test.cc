@@ -227,7 +227,8 @@ TEST(Dealer, EveryBatchIsTrainedOnUnderAnyChurn) {
         // If no vote has seen its predecessor go, all that one's batches since the last are owed.
         const Table& table = job.machines.begin()->second.dealer.state().periods.back().table;
         if (table.machines[node].pass_us != 0)
-          excess_allowed += (job.Furthest() - table.machines[node].synced_step) * shape.passes * shape.WorldSize();
+          excess_allowed += (job.Furthest() - table.machines[node].synced_step) * shape.passes *
+                            shape.WorldSize();
         job.Join(node);
         excess_allowed += 10 * shape.ranks[node];  // its steps as a guest
       } else if (event < 3 && job.machines.size() > 1) {
