@@ -31,8 +31,7 @@ class PortGuard {
  public:
   PortGuard(LocalUsers users, bool has_tls) : users_(std::move(users)), has_tls_(has_tls) {}
 
-  // A kernel without the module tcp_diag answers as if no socket existed. So this asks for one that
-  // does.
+  // Without sock_diag and /proc no socket seems to exist. So this asks for one that does.
   absl::Status CheckKernel(const std::string& host) const {
     const absl::StatusOr<AddressList> address = ResolveAddress({host, 0});
     if (!address.ok()) return absl::OkStatus();  // opening the control port reports that
@@ -44,10 +43,10 @@ class PortGuard {
     }
     absl::Status found = owners_.OfListener(OwnEndOf(listener.get())).status();
     if (found.ok()) return found;
-    return absl::FailedPreconditionError(absl::StrCat(
-        "the daemon cannot tell the users of this machine apart (", found.message(),
-        "); load the kernel module tcp_diag, or give the daemon a certificate (--token-file or "
-        "--tls), or pass --insecure-plaintext if you trust all users"));
+    return absl::FailedPreconditionError(
+        absl::StrCat("the daemon cannot tell the users of this machine apart (", found.message(),
+                     "); mount /proc, or give the daemon a certificate (--token-file or "
+                     "--tls), or pass --insecure-plaintext if you trust all users"));
   }
 
   bool MayStay(int connection, GuardedPort port) {

@@ -58,7 +58,7 @@ class Cluster:
             subprocess.check_call(
                 ["micromamba", "create", *options, f"--prefix={self._programs}", *PACKAGES]
             )
-        modules = "overlay", "bridge", "veth", "tcp_diag"
+        modules = "overlay", "bridge", "veth"
         self.machine = VirtualMachine(1, folder, modules, HARDWARE)
 
     def start(self, images: list[str]) -> None:

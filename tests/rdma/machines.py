@@ -15,7 +15,7 @@ from virtual_machine import Process, VirtualMachine, wait_for  # noqa: E402
 __all__ = ["Machine", "Process", "wait_for"]
 
 # Soft-RoCE asks for crc32_generic only when it makes a device.
-MODULES = ("virtio_net", "crc32_generic", "rdma_rxe", "ib_uverbs", "8021q", "tcp_diag")
+MODULES = ("virtio_net", "crc32_generic", "rdma_rxe", "ib_uverbs", "8021q")
 
 
 class Machine(VirtualMachine):

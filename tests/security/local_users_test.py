@@ -74,5 +74,9 @@ print(connection.getresponse().status)
         self.assertEqual(self.output(Place(1, "root"), "/usr/bin/python3", "-c", request), "403\n")
 
 
+class LocalUsersInASandbox(LocalUsers):
+    has_sock_diag = False
+
+
 if __name__ == "__main__":
     unittest.main()

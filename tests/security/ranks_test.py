@@ -78,5 +78,9 @@ class Ranks(SharedMachines):
         self.assertEqual(lure.says("got (.*)\n")[1], "b''")
 
 
+class RanksInASandbox(Ranks):
+    has_sock_diag = False
+
+
 if __name__ == "__main__":
     unittest.main()

@@ -36,6 +36,15 @@ try:
 except ConnectionRefusedError:
     print(0, "")
 """
+# Runs its arguments as under gVisor, where socket(AF_NETLINK, _, NETLINK_SOCK_DIAG) fails.
+WITHOUT_SOCK_DIAG = """
+import errno, os, seccomp, socket, sys
+rules = seccomp.SyscallFilter(seccomp.ALLOW)
+arguments = seccomp.Arg(0, seccomp.EQ, socket.AF_NETLINK), seccomp.Arg(2, seccomp.EQ, 4)
+rules.add_rule(seccomp.ERRNO(errno.EPROTONOSUPPORT), "socket", *arguments)
+rules.load()
+os.execvp(sys.argv[1], sys.argv[1:])
+"""
 
 
 class Place(NamedTuple):
@@ -51,6 +60,8 @@ def address_v6(machine):
 
 class SharedMachines(DaemonTest):
     """Three machines. Each user has a group of the same name, and `member` is in `weightmesh`."""
+
+    has_sock_diag = True
 
     def setUp(self):
         self.machines = self.enterContext(Machines(3, mbit=0))
@@ -100,7 +111,8 @@ class SharedMachines(DaemonTest):
             "WEIGHTMESH_PROGRAMS": str(self.bin),
             **variables,
         }
-        words = "sh", "-c", f'{mounts}; exec "$@"', self._etc, *become, *command
+        sandbox = () if self.has_sock_diag else ("/usr/bin/python3", "-c", WITHOUT_SOCK_DIAG)
+        words = *sandbox, "sh", "-c", f'{mounts}; exec "$@"', self._etc, *become, *command
         spawn = functools.partial(self.machines.start, place.machine)
         self.launches.append(Launch(self.folder, words, spawn, env=environment, cwd=cwd or "/"))
         return self.launches[-1]

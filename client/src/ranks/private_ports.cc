@@ -60,21 +60,23 @@ SocketOwner OwnerOf(const End& own, const End& other) {
   return AskSocketOwner(netlink.get(), is_v4 ? AF_INET : AF_INET6, id);
 }
 
-bool IsStranger(const SocketOwner& owner) {
-  return owner.error == 0 && owner.user != geteuid() && owner.user != 0;
+bool IsTrusted(const SocketOwner& owner) {
+  return owner.error == 0 && (owner.user == geteuid() || owner.user == 0);
 }
 
 bool MayStay(int listener, int accepted) {
   // A script may open a port for other machines on purpose.
   const std::optional<End> own = OnLoopback(listener, getsockname);
   if (!own) return true;
-  // A sandbox such as gVisor does not say who owns a socket, not even the listener.
-  if (OwnerOf(*own, {}).error != 0) return true;
   // A caller that has sent its bytes and closed has no owner any more. No rank does that.
   const std::optional<End> caller = OnLoopback(accepted, getpeername);
-  if (!caller) return false;
-  const SocketOwner owner = OwnerOf(*caller, *own);
-  return owner.error == 0 && !IsStranger(owner);
+  return caller && IsTrusted(OwnerOf(*caller, *own));
+}
+
+// A listener that has closed since the call is known by the socket that it has accepted.
+bool MayCall(const End& callee, const End& own) {
+  const SocketOwner listener = OwnerOf(callee, {}), accepted = OwnerOf(callee, own);
+  return IsTrusted(accepted.error == 0 ? accepted : listener);
 }
 
 int Accept4(int listener, sockaddr* address, socklen_t* address_bytes, int flags) {
@@ -90,20 +92,18 @@ int Accept(int listener, sockaddr* address, socklen_t* address_bytes) {
 }
 
 // A stranger may have opened the store's port before rank 0 could. The check follows the call, so
-// that nobody can open it in between, and a listener that has closed since is known by the socket
-// that it has accepted.
+// that nobody can open it in between.
 int Connect(int socket, const sockaddr* address, socklen_t address_bytes) {
   const int result = connect(socket, address, address_bytes);
   int error = errno;
   const std::optional<End> callee = OnLoopback(address), own = OnLoopback(socket, getsockname);
-  const bool is_lure =
-      callee && own && (IsStranger(OwnerOf(*callee, {})) || IsStranger(OwnerOf(*callee, *own)));
-  if (is_lure) {
+  const bool is_refused = callee && own && !MayCall(*callee, *own);
+  if (is_refused) {
     shutdown(socket, SHUT_RDWR);
     error = ECONNREFUSED;
   }
   errno = error;
-  return is_lure ? -1 : result;
+  return is_refused ? -1 : result;
 }
 
 }  // namespace

@@ -25,7 +25,7 @@ bool ToBytes(uint8_t family, const std::string& host, void* bytes) {
 
 }  // namespace
 
-SocketOwners::SocketOwners() : netlink_(OpenSocketDiagnosis()), open_error_(errno) {}
+SocketOwners::SocketOwners() : netlink_(OpenSocketDiagnosis()) {}
 
 SocketOwners::~SocketOwners() {
   if (netlink_ >= 0) close(netlink_);
@@ -40,7 +40,6 @@ absl::StatusOr<uid_t> SocketOwners::OfListener(const HostPort& address) const {
 }
 
 absl::StatusOr<uid_t> SocketOwners::Find(const HostPort& own, const HostPort* other) const {
-  if (netlink_ < 0) return absl::ErrnoToStatus(open_error_, kQuestionFailed);
   const uint8_t family = absl::StrContains(own.host, ':') ? AF_INET6 : AF_INET;
   inet_diag_sockid id{};
   id.idiag_sport = htons(own.port);

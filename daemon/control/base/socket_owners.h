@@ -34,7 +34,6 @@ class SocketOwners {
 
   mutable Mutex mutex_;  // keeps each question together with its answer
   const int netlink_;
-  const int open_error_;  // errno, if netlink_ is negative
 };
 
 }  // namespace weightmesh
