@@ -1,7 +1,8 @@
 """Launch: starts one `weightmesh run` for a test, and observes its output and its processes.
 
 Every wait polls for a condition. It fails after PATIENCE_SECONDS, which only a broken test reaches,
-or as soon as the launcher or its daemon ends unexpectedly.
+or as soon as the launcher or its daemon ends unexpectedly. Time in which a process has to wait for
+a core does not count, so that the tests that run beside this one cannot make it fail.
 """
 
 import contextlib
@@ -20,9 +21,11 @@ PATIENCE_SECONDS = 120
 
 def eventually(find, explain):
     """Polls find() until its result is true, and returns that. explain() describes a timeout."""
-    end = time.monotonic() + PATIENCE_SECONDS
+    waited, last = 0, time.monotonic()
     while not (found := find()):
-        if time.monotonic() > end:
+        now, processes_per_core = time.monotonic(), os.getloadavg()[0] / os.cpu_count()
+        waited, last = waited + (now - last) / max(1, processes_per_core), now
+        if waited > PATIENCE_SECONDS:
             raise AssertionError(f"not after {PATIENCE_SECONDS} s: {explain()}")
         time.sleep(0.02)
     return found
