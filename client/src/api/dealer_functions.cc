@@ -90,6 +90,8 @@ Bytes weightmesh_dealer_share(DealerHandle* handle, uint64_t step, bool takes, d
   return handle->Return(share.hand);
 }
 
+void weightmesh_dealer_on_average(DealerHandle* handle) noexcept { handle->dealer.OnAverage(); }
+
 // Keeps the `machines` of the daemon's answer (proto/collective.h), and returns WantsVote.
 bool weightmesh_dealer_look(DealerHandle* handle, Bytes machines) noexcept {
   auto view = machines.As<collective::MachineProgress>();

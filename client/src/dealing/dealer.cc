@@ -152,10 +152,11 @@ Dealer::Report Dealer::MakeReport(View view) {
   Report report{.node_rank = node_rank_,
                 .version = state_.version,
                 .dealt_step = dealt_step_,
+                .synced_step = averaged_step_,
                 .is_new = is_new_ ? 1U : 0U,
                 .guest_steps = is_new_ ? dealt_step_ - first_step_ : 0};
   if (view.empty()) return report;
-  report.synced_step = view[node_rank_].synced_step;
+  report.synced_step = std::max(averaged_step_, view[node_rank_].synced_step);
   if (dealt_step_ > first_step_ + kWarmUpSteps) {
     std::vector<uint64_t> passes;  // of the steps that were timed
     for (const auto& [step, share] : shares_) {

@@ -10,6 +10,9 @@
 // reason serves as well. A late machine gets a member's State, and is a member after its first
 // vote.
 //
+// After the script's last step the machines average their weights, and vote. While progress() then
+// owes batches, they take a make-up step and do that again.
+//
 // Invariant: ranks with the same State::version have the same state.
 #pragma once
 
@@ -84,6 +87,8 @@ class Dealer {
   // The same for the step that the script begins, which no vote changes any more.
   const Share& Take(uint64_t step);
   uint64_t dealt_step() const { return dealt_step_; }
+  // An average has put all steps that this machine has taken into the shared model.
+  void OnAverage() { averaged_step_ = dealt_step_; }
 
   // Whether the members have changed, or another deal might be faster.
   bool WantsVote(View view) const;
@@ -121,6 +126,7 @@ class Dealer {
   State state_;
   bool is_new_;
   uint64_t dealt_step_ = first_step_;
+  uint64_t averaged_step_ = 0;
 
   // These only save work. `cursor_` is at the first step that is not in `shares_`.
   Table cursor_;

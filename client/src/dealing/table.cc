@@ -61,6 +61,7 @@ uint64_t JobShape::WorldSize() const {
 }
 
 uint64_t JobShape::BatchesBefore(uint64_t step) const {
+  if (steps != 0) step = std::min(step, steps);
   const uint64_t epoch_steps = DivideUp(epoch_batches, passes);
   return step / epoch_steps * epoch_batches + step % epoch_steps * passes;
 }
@@ -68,7 +69,8 @@ uint64_t JobShape::BatchesBefore(uint64_t step) const {
 Deal Table::DealStep(const JobShape& shape) {
   const uint64_t world_size = shape.WorldSize(), first = shape.BatchesBefore(step);
   const uint64_t own_passes = shape.BatchesBefore(step + 1) - first;
-  const uint64_t steps_left = shape.steps > step ? shape.steps - step : UINT32_MAX;
+  const uint64_t steps_left =
+      shape.steps == 0 ? UINT32_MAX : std::max(shape.steps, step + 1) - step;
   const uint64_t due =
       std::max(DivideUp(own_passes * world_size, kOwedParts), DivideUp(owed.size(), steps_left));
   const std::vector<uint64_t> passes =
@@ -91,11 +93,11 @@ Deal Table::DealStep(const JobShape& shape) {
   for (size_t node = 0; node < machines.size(); ++node) {
     Hand& hand = deal.hands[node];
     while (hand.size() < passes[node] * shape.ranks[node]) {
-      // In the last step there may be too few for a whole pass of a machine.
-      hand.push_back(owed.empty() ? hand[hand.size() % shape.ranks[node]] : owed.front());
       if (owed.empty()) {
-        ++repeated;
+        // At the end there may be too few for all passes. The script's last batches fill them up.
+        hand.push_back((shape.BatchesBefore(step) - 1) * world_size + repeated++ % world_size);
       } else {
+        hand.push_back(owed.front());
         owed.pop_front();
       }
     }

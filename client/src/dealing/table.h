@@ -4,10 +4,12 @@
 // Under torchrun each rank reads its own micro-batches, one in each accumulation *pass*. Here those
 // of a step are *dealt*: a fast machine makes more passes than a slow one, and the *members* also
 // read the batches of the absent ranks. A batch that a lost machine has taken with it is *owed*,
-// and the members catch up on it in the following steps.
+// and the members catch up on it in the following steps. What is still owed after the script's last
+// step is dealt in *make-up steps*, which have no batches of their own.
 //
 // Invariants, which `client_dealer_test` checks:
-// - Each batch of a step is either dealt in it or owed, and none is owed after the last step.
+// - Each batch of a step is either dealt in it or owed. The last step and each make-up step
+//   deal all that is owed.
 // - All ranks of a machine make equally many passes, and at least one.
 // - If all machines are members, are equally fast and owe nothing, each rank gets its own batches.
 #pragma once

@@ -56,7 +56,6 @@ class Job {
   }
   void RunUntil(uint64_t end) {
     for (uint64_t step = Slowest(); step < end; ++step) {
-      if (step + 1 == shape.steps) Vote();
       for (auto& [node, machine] : machines) {
         if (machine.step == step) Step(node);
       }
@@ -91,10 +90,25 @@ class Job {
     for (const auto& [node, machine] : machines) Collect(machine, step);
     Start(step, founders, ledger);
   }
+  // Averages and votes. Takes a make-up step if that is due, and returns whether it was.
+  bool MakeUp() {
+    for (auto& [node, machine] : machines) {
+      Collect(machine, machine.step);
+      machine.hands.clear();
+      machine.dealer.OnAverage();
+    }
+    Vote();
+    if (machines.begin()->second.dealer.progress().owed.empty()) return false;
+    for (auto& [node, machine] : machines) {
+      machine.hands[machine.step] = machine.dealer.Take(machine.step).hand;
+      ++machine.step;
+    }
+    return true;
+  }
   // Returns how often each batch has been trained on.
   std::vector<int> Finish() {
     RunUntil(shape.steps);
-    for (const auto& [node, machine] : machines) Collect(machine, shape.steps);
+    while (MakeUp()) continue;
     return trained_;
   }
 
@@ -142,11 +156,12 @@ class Job {
 TEST(Dealer, EqualMachinesKeepTheirOwnBatchesAndDoNotVote) {
   Job job({.ranks = {1, 2, 4}, .passes = 3, .epoch_batches = 7, .steps = 60}, {0, 1, 2});
   job.pass_us = {100'000, 110'000, 90'000};
-  EXPECT_THAT(job.Finish(), Each(1));
-  EXPECT_EQ(job.votes, 1) << "only the one before the last step";
+  job.RunUntil(60);
+  EXPECT_EQ(job.votes, 0);
   EXPECT_THAT(job.machines.at(1).hands[1], ElementsAre(22, 23, 29, 30, 36, 37));
   EXPECT_THAT(job.machines.at(1).hands[2], ElementsAre(43, 44)) << "the epoch's last step";
   EXPECT_THAT(job.machines.at(1).hands[3], ElementsAre(50, 51, 57, 58, 64, 65));
+  EXPECT_THAT(job.Finish(), Each(1));
 }
 
 TEST(Dealer, FastMachinesMakeMorePasses) {
@@ -155,8 +170,9 @@ TEST(Dealer, FastMachinesMakeMorePasses) {
   job.RunUntil(50);
   EXPECT_THAT(job.PassesAt(20), ElementsAre(2, 2, 4, 8));
   job.pass_us = {100'000, 100'000, 100'000, 100'000};
-  EXPECT_THAT(job.Finish(), Each(1));
+  job.RunUntil(100);
   EXPECT_THAT(job.PassesAt(90), ElementsAre(4, 4, 4, 4));
+  EXPECT_THAT(job.Finish(), Each(1));
   EXPECT_LE(job.votes, 6);
 }
 
@@ -178,10 +194,24 @@ TEST(Dealer, TheOthersReadWhatALostMachineHasNotSynced) {
   EXPECT_EQ(job.machines.at(0).dealer.progress().repeated, 2 * kUnsyncedSteps);
 }
 
-TEST(Dealer, ALossJustBeforeTheLastStepIsMadeGoodInIt) {
-  Job job({.ranks = {2, 2}, .passes = 1, .epoch_batches = 10, .steps = 30}, {0, 1});
-  job.RunUntil(29);
+TEST(Dealer, ALossAtTheEndIsMadeGood) {
+  for (const uint64_t step : {28, 29, 30}) {
+    Job job({.ranks = {2, 2}, .passes = 1, .epoch_batches = 10, .steps = 30}, {0, 1});
+    job.RunUntil(step);
+    job.Lose(1);
+    EXPECT_THAT(job.Finish(), Each(1)) << step;
+  }
+}
+
+TEST(Dealer, ALossInAMakeUpStepCostsOnlyItsShareOfThat) {
+  Job job({.ranks = {1, 1, 1}, .passes = 4, .epoch_batches = 40, .steps = 30}, {0, 1, 2});
+  job.RunUntil(30);
+  job.Lose(2);
+  ASSERT_TRUE(job.MakeUp());
+  EXPECT_THAT(job.PassesAt(30), ElementsAre(10, 10));
   job.Lose(1);
+  ASSERT_TRUE(job.MakeUp());
+  EXPECT_THAT(job.PassesAt(31), ElementsAre(10));
   EXPECT_THAT(job.Finish(), Each(1));
 }
 
@@ -242,6 +272,12 @@ TEST(Dealer, EveryBatchIsTrainedOnUnderAnyChurn) {
       } else if (job.machines.at(node).step < job.Slowest() + 8) {
         job.Step(node);
       }
+    }
+    job.RunUntil(shape.steps);
+    while (job.machines.size() > 1 && below(2) == 0) {
+      job.Lose(job.machines.begin()->first);
+      excess_allowed += shape.WorldSize();
+      if (!job.MakeUp()) break;
     }
     const std::vector<int> trained = job.Finish();
     ASSERT_EQ(std::ranges::count(trained, 0), 0);

@@ -63,6 +63,16 @@ class Transformers(FleetTest):
         self.assert_as_without_failures(2)
         self.assertGreater(len(self.found("read", 0)), 1.4 * len(self.found("read", 1)))
 
+    def test_the_work_of_a_machine_that_is_lost_in_the_last_step_is_made_up(self):
+        script = self.base._replace(rows=960, epochs=1, evaluation_steps=20)
+        (self.folder / "stall2").write_text("39")
+        self.start_job(script, 3, [1, 1, 1])
+        self.await_true(lambda: self.found("frozen"))
+        self.lose(2, has_notice=False)
+        self.finish()
+        self.assert_as_without_failures(3, repeated_steps=10)
+        self.assertRegex(self.fleet[0].errors(), r"summary: 960 samples read, \d+ .* 0 skipped")
+
     def test_an_evaluation_is_repeated_after_a_loss(self):
         step = 25 if self.base.framework == "transformers" else 42
         (self.folder / "freeze2").write_text(str(step))

@@ -3,7 +3,7 @@
 The JSON in the variable SCRIPT has its settings (fleets.py). Each process appends *notes*, which
 are lines of [event, value], to a file of its own in the folder NOTES. The test steers it by files
 there: `hold` names the step before which all wait, and `crawl` makes each further step slower.
-`freezeK` names the step in whose evaluation K hangs.
+`freezeK` names the step in whose evaluation K hangs, and `stallK` that in whose first pass it does.
 """
 
 import json
@@ -51,14 +51,15 @@ def on_pass(step, rows, rate):
     while step >= (number_in("hold") or 10**9):
         time.sleep(0.02)
     note("read", [step, rows.tolist(), rate])
+    freeze_if_due("stall", step)
     crawled = max(step - (number_in("crawl") or step), 0)
     time.sleep(S.seconds[MACHINE % len(S.seconds)] + 0.03 * crawled)
     if S.gathers_in_passes:
         torch.distributed.all_reduce(torch.ones(1))
 
 
-def on_test_batch(step):
-    if step == number_in(f"freeze{MACHINE}"):
+def freeze_if_due(name, step):
+    if step == number_in(f"{name}{MACHINE}"):
         note("frozen", step)
         time.sleep(600)
 
@@ -84,7 +85,7 @@ def train_with_transformers():
             if self.training:
                 on_pass(step, row, trainer.optimizer.param_groups[0]["lr"])
             else:
-                on_test_batch(step)
+                freeze_if_due("freeze", step)
             return {"loss": F.cross_entropy(logits, labels), "logits": logits}
 
     class Watch(transformers.TrainerCallback):
@@ -158,7 +159,7 @@ def train_with_lightning():
 
         def validation_step(self, batch):
             logits = self.network(batch["x"])
-            on_test_batch(self.global_step)
+            freeze_if_due("freeze", self.global_step)
             self.errors.append(F.cross_entropy(logits, batch["labels"], reduction="sum"))
             self.log("error", self.errors[-1] / len(logits), batch_size=len(logits), sync_dist=True)
 

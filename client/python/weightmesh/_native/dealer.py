@@ -52,6 +52,7 @@ _FUNCTIONS: dict[str, tuple[Any, list[Any]]] = {
     "free": (None, [c_void_p]),
     "state": (_Returned, [c_void_p]),
     "share": (_Returned, [c_void_p, c_uint64, c_bool, POINTER(c_double), POINTER(c_bool)]),
+    "on_average": (None, [c_void_p]),
     "look": (c_bool, [c_void_p, _Given]),
     "report": (_Returned, [c_void_p]),
     "apply": (c_bool, [c_void_p, _Given]),
@@ -110,6 +111,10 @@ class Dealer:
         weight, is_plain = c_double(), c_bool()
         hand = _unpack(_call("share", self._handle, step, takes, weight, is_plain))
         return Share(hand, weight.value, is_plain.value)
+
+    def on_average(self) -> None:
+        """An average has put all steps that this machine has taken into the shared model."""
+        _call("on_average", self._handle)
 
     def look(self, machines: bytes) -> bool:
         """Takes in what the daemon knows of the machines. Returns whether a vote is due."""

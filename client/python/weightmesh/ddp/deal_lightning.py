@@ -169,20 +169,29 @@ class _Steps:
         slots = min(passes, int(trainer.num_training_batches) - (index - slot))
         if slot == 0:
             self._turn, self._loaded = dealing.take(trainer.global_step, trainer.current_epoch), []
+        name = next(iter(given))  # the batch is the first argument of training_step
+
+        def make_passes(turn: Turn, passes: range) -> None:
+            for k in passes:
+                if k in turn.own:
+                    given[name] = self._loaded[turn.own[k]]
+                else:
+                    given[name] = _prepare(trainer, dealing.batch(turn, k))
+                with self._as_pass(loop, k, len(turn.batches), slots):
+                    self._outputs = inner(loop, optimizer, index, given)
+
         if (turn := self._turn) is None or turn.is_plain:
             train = functools.partial(self._train, loop._training_step, 1)
             with replaced(loop, _training_step=train):
                 self._outputs = inner(loop, optimizer, index, given)
-            return self._outputs
-        name = next(iter(given))  # the batch is the first argument of training_step
-        self._loaded.append(given[name])
-        for k in turn.passes_of(slot, slots):
-            if k in turn.own:
-                given[name] = self._loaded[turn.own[k]]
-            else:
-                given[name] = _prepare(trainer, dealing.batch(turn, k))
-            with self._as_pass(loop, k, len(turn.batches), slots):
-                self._outputs = inner(loop, optimizer, index, given)
+        else:
+            self._loaded.append(given[name])
+            make_passes(turn, turn.passes_of(slot, slots))
+        for turn in dealing.make_ups() if slot == slots - 1 else ():
+            progress = copy.deepcopy(loop.optim_progress)  # Lightning's global_step comes from it
+            progress.optimizer.step.total.completed -= 1
+            with replaced(loop, optim_progress=progress):
+                make_passes(turn, range(len(turn.batches)))
         return self._outputs
 
     @contextlib.contextmanager

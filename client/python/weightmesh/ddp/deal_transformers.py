@@ -23,14 +23,17 @@ from torch.utils.data import BatchSampler, SequentialSampler
 
 from ..integrations._saving import replaced
 from .batch_source import Batch, BatchSource, Rows
-from .dealing import Offer
+from .dealing import Offer, Turn
 from .patching import Function, around, by_name
 from .present_world import among_present
 from .rank import Rank
 
 _Trainer = Any  # transformers is optional, so its types are not imported
 # The private methods that the hooks replace. Without one of them, a job does not deal.
-_METHODS = "_run_epoch", "_finalize_training", "get_batch_samples", "_track_num_input_tokens"
+_METHODS = (
+    *("_run_epoch", "_finalize_training", "get_batch_samples"),
+    *("_track_num_input_tokens", "_clip_grad_norm"),
+)
 _FUNCTIONS = "nested_gather", "distributed_broadcast_scalars"  # they gather the loss and the FLOPs
 _EVALUATED_WORLD = "_weightmesh_evaluated_world"  # the Trainer's last one, as (rank, size)
 
@@ -68,7 +71,9 @@ def install(rank: Rank, module: ModuleType) -> None:
         if not torch.distributed.is_initialized() or not rank.dealing.is_in_loop:
             inner(trainer, *rest, **named)
             return
-        with replaced(trainer, **_Epoch(rank, trainer, given["epoch"]).methods):
+        epoch, handler = _Epoch(rank, trainer, given["epoch"]), trainer.callback_handler
+        on_update = functools.partial(epoch.after_update, handler.on_optimizer_step, given["model"])
+        with replaced(trainer, **epoch.methods), replaced(handler, on_optimizer_step=on_update):
             inner(trainer, *rest, **named)
 
 
@@ -130,6 +135,21 @@ class _Epoch:
             "_track_num_input_tokens": self._count_tokens,
         }
         self.methods = {k: functools.partial(x, getattr(trainer, k)) for k, x in hooks.items()}
+        self._gather_batches = trainer.get_batch_samples
+
+    def after_update(self, inner: Function, model: torch.nn.Module, *arguments: object) -> object:
+        """Takes the make-up steps, before the Trainer changes the learning rate."""
+        trainer, control = self._trainer, inner(*arguments)
+        for turn in self._dealing.make_ups():
+            model.zero_grad()
+            batches, tokens = self._load(turn, [], trainer.args.device)
+            trainer.training_step(model, _Slot(batches), tokens)
+            if trainer.args.max_grad_norm > 0:
+                trainer._clip_grad_norm(model)
+            trainer.callback_handler.on_pre_optimizer_step(*arguments)
+            trainer.optimizer.step()
+            control = inner(*arguments)
+        return control
 
     def _fetch(
         self, inner: Function, iterator: Iterator[Batch], count: int, device: torch.device
@@ -138,15 +158,19 @@ class _Epoch:
         turn = self._dealing.take(self._trainer.state.global_step, self._epoch)
         if turn is None or turn.is_plain:
             return inner(iterator, count, device)
-        loaded = list(itertools.islice(iterator, count))
+        batches, tokens = self._load(turn, list(itertools.islice(iterator, count)), device)
+        return [_Slot(batches[k] for k in turn.passes_of(n, count)) for n in range(count)], tokens
+
+    def _load(self, turn: Turn, own: list[Batch], device: torch.device) -> tuple[list[Batch], Any]:
+        """Returns the turn's batches and their tokens. `own` come from the script's loader."""
         move = sys.modules["accelerate.utils"].send_to_device
         dealt = [
-            loaded[turn.own[k]] if k in turn.own else move(self._dealing.batch(turn, k), device)
+            own[turn.own[k]] if k in turn.own else move(self._dealing.batch(turn, k), device)
             for k in range(len(turn.batches))
         ]
-        batches, tokens = inner(iter(dealt), len(dealt), device)
+        batches, tokens = self._gather_batches(iter(dealt), len(dealt), device)
         self._passes, self._weight = len(batches), turn.weight
-        return [_Slot(batches[k] for k in turn.passes_of(n, count)) for n in range(count)], tokens
+        return batches, tokens
 
     def _train(self, inner: Function, model: torch.nn.Module, inputs: Any, *rest: object) -> object:
         """Makes the passes of a slot. A machine's gradient stays the mean of its batches."""

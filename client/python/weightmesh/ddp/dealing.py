@@ -11,7 +11,8 @@ deal_transformers.py and deal_lightning.py, which call, in this order:
 1. `claim_all_ranks` when the script makes its Trainer.
 2. `offer` before the first step. The job deals only if all machines can load the same batches.
 3. `take` for each step, and `batch` for each of its passes, which run within `in_pass`.
-4. `finish` when the training loop has ended.
+4. `make_ups` after each update. After the last one, it yields the work that lost machines have left.
+5. `finish` when the training loop has ended.
 
 `agent` is this rank's connection to the process that replaces torchrun on its machine. A *late*
 machine starts while the others train, and gets their `snapshot`.
@@ -77,7 +78,8 @@ class Dealing:
         self._fingerprint = ""  # of the data; empty before the first offer
         self._missed_votes: list[bytes] = []  # those before a late machine had its dealer
         self._step, self._is_plain, self._is_in_pass = 0, True, False
-        self.hold_vote: Callable[[], None] | None = None  # set while the machines train
+        # Set while the machines train. It averages, calls its argument if that has worked, and votes.
+        self.settle: Callable[[Callable[[], None]], None] | None = None
         collectives.before_script_call = self._on_collective
 
     @property
@@ -162,10 +164,9 @@ class Dealing:
         if self._dealer is None or self._offer is None:
             return None
         shape = self._dealer.shape
-        # A loss can be made good only before the last step, so the machines meet there.
-        if step + 1 == shape.steps and self.hold_vote is not None:
-            with self._agent.passes.internal():
-                self.hold_vote()
+        if 0 < shape.steps <= step:
+            self.give_up("it trains for more steps than it has announced")
+            return None
         share = self._dealer.share(step, takes=True)
         self._step, self._is_plain = step, share.is_plain
         if epoch != step // shape.epoch_steps:
@@ -173,12 +174,27 @@ class Dealing:
             return None
         return self._turn(share, step)
 
+    def make_ups(self) -> Iterator[Turn]:
+        """Yields a further turn as long as the final model lacks the work of a lost machine.
+
+        The caller makes its passes and an update, and does not count that as a step.
+        """
+        while (dealer := self._dealer) and self.settle and 0 < dealer.shape.steps <= self._step + 1:
+            with self._agent.passes.internal():
+                self.settle(dealer.on_average)
+            _, _, unread = dealer.counts()
+            if not unread:
+                return
+            self._step, self._is_plain = self._step + 1, False
+            self._agent.passes.prolong_step()
+            yield self._turn(dealer.share(self._step, takes=True), self._step)
+
     def _turn(self, share: Share, step: int) -> Turn:
         assert self._dealer is not None and self._offer is not None
         agent, shape = self._agent, self._dealer.shape
         batches = share.hand[agent.local_rank :: agent.local_world_size]
         epoch, steps = divmod(step, shape.epoch_steps)
-        if epoch < self._offer.first_aligned_epoch:
+        if epoch < self._offer.first_aligned_epoch or 0 < shape.steps <= step:
             return Turn(batches, {}, share.weight, is_plain=False)
         first = epoch * shape.epoch_batches + steps * shape.passes
         count = min(shape.passes, shape.epoch_batches - steps * shape.passes)
@@ -260,15 +276,9 @@ class Dealing:
             return {}
         self._dealer.look(self._agent.machines)
         size = [self._agent.world_size, self._dealer.shape.epoch_batches]
+        if step == self._dealer.shape.steps:  # this includes the make-up steps
+            step = max(step, self._step + 1)
         return {LEDGER: [size, *self._dealer.ledger(step)]}
-
-    def unread_samples(self) -> int:
-        """At the end: those that were lost with a machine too late to be read again."""
-        work = self._agent.work
-        if self._dealer is None or not work.read or work.dealt_step != self._dealer.shape.steps:
-            return 0
-        batch_size = (work.read + work.unread) // sum(self._dealer.counts()[::2])
-        return batch_size * (len(self.ledger(work.dealt_step)[LEDGER]) - 2)
 
     # --- scripts that turn out to need every rank ---
 

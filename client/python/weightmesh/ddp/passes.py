@@ -125,6 +125,10 @@ class Passes:
             self.step_seconds = max(statistics.median_low(self._times), 0)
         self._timed_from = now
 
+    def prolong_step(self) -> None:
+        """The next passes and their update belong to the step that has just ended."""
+        self._has_step_ended = False
+
     def on_cleared_gradients(self, model: int) -> None:
         """Notes that the script has cleared its gradients, so the next backward pass is a new step.
 

@@ -136,6 +136,10 @@ class Rescue:
             self._final_step = self._step()
             self.help_writer()
 
+    def outdate_final_model(self) -> None:
+        """The model has had another update within its last step, and must be written again."""
+        self._final_step = None
+
     def outlast_rank_0(self) -> None:
         """At the exit, keeps the model in memory until rank 0's machine has ended.
 

@@ -156,8 +156,6 @@ class RunLifecycle:
                 # STILL_DIFFERENT: the machines' checksums differ after the average.
                 are_different = self.run.averager.on_access(Access.END) == STILL_DIFFERENT
                 self.run.replica.warn_of_rare_syncs()
-                if unread := self.dealing.unread_samples():
-                    log(f"up to {unread} samples were lost with a machine in the last step")
             if are_different:
                 self._rescue.save_before_error()
                 # The agent ends all ranks when the first one fails, so wait for the write.
@@ -228,7 +226,7 @@ class RunLifecycle:
     def _leave_run(self) -> None:
         if self.run is not None:
             self._course()  # keeps it for a save after the run
-            self.dealing.hold_vote = None
+            self.dealing.settle = None
             self.run.ending.close()
             self.run.replica.leave()
         self.run = None

@@ -71,7 +71,7 @@ class TrainingRun:
         self.ending = Ending(agent, collectives, loop, replica, self.averager, rescue, files, leave)
         self._dealing, voter = dealing, self.averager.voter
         voter.report_deal, voter.on_deal_reports = dealing.report, dealing.on_reports
-        dealing.hold_vote = voter.hold_vote
+        dealing.settle = self._settle
         self.watch = self.averager.watch
         self.trained = [each for each in models.trained() if each.numel()]
         # Some local rank restores its weights just before each update, so the sync point is in
@@ -184,6 +184,14 @@ class TrainingRun:
         # A framework has passed the barrier at the start of this step.
         if self._loop.is_framework or self._pass_step_barrier(is_within_step=True):
             self._sync()
+
+    def _settle(self, on_average: Callable[[], None]) -> None:
+        """Averages, and then lets a vote find the machines whose training the average may lack."""
+        self._rescue.outdate_final_model()
+        self.averager.average()
+        if self.averager.has_averaged:
+            on_average()
+        self.averager.voter.hold_vote()
 
     def _undoes_syncs(self) -> bool:
         """Whether the script must be stopped, because it learns nothing from the other machines."""
