@@ -161,7 +161,8 @@ class Job(contextlib.ExitStack):
             while events and events[0][0] <= time.time() - began:
                 _, k, comes = events.popleft()
                 self.add(k) if comes else self.preempt(k)
-            if any(each.poll() == 0 for each in self.running.values()):
+            codes = {each.poll() for each in self.running.values()}
+            if 0 in codes or (self.arm.launcher == "weightmesh" and None not in codes):
                 break
             for k, each in list(self.running.items()):
                 if self.arm.launcher == "torchrun" and each.poll():

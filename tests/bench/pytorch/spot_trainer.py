@@ -60,8 +60,6 @@ class Model(torch.nn.Module):
 def train_with_trainer(rows):
     import transformers
 
-    # A Trainer saves by steps. These take 30 s with half of the machines.
-    save_steps = min(round(SAVE_SECONDS / (2 * PASSES * PASS_SECONDS)), 100)
     options = transformers.TrainingArguments(
         FOLDER,
         use_cpu=True,
@@ -71,7 +69,7 @@ def train_with_trainer(rows):
         learning_rate=2e-3,
         per_device_train_batch_size=BATCH,
         gradient_accumulation_steps=PASSES,
-        save_steps=save_steps,
+        save_steps=15,  # they take 30 s with half of the trace's machines
         save_total_limit=2,
     )
     model = Model(lambda: trainer.state.global_step)
