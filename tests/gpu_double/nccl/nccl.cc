@@ -11,9 +11,13 @@
 #include <cstdio>
 #include <cstring>
 #include <functional>
+#include <map>
 #include <random>
 #include <string>
+#include <thread>
+#include <tuple>
 #include <utility>
+#include <vector>
 
 #include "tests/gpu_double/nccl/nccl_call.h"
 #include "tests/gpu_double/nccl/nccl_communicator.h"
@@ -38,16 +42,17 @@ char* HostAlias(const Communicator& comm, const void* buffer) {
 
 // Computes the output of `rank` from the inputs of all ranks.
 std::string OutputOf(const Call& call, const Inputs& inputs, int rank) {
+  const size_t shard_bytes = call.InputBytes() / inputs.size();
   switch (call.function) {
     case Function::kBroadcast:
       return inputs[call.root];
     case Function::kReduce:
     case Function::kAllReduce:
       return Reduce(call, inputs);
-    case Function::kReduceScatter: {
-      const size_t shard_bytes = call.InputBytes() / inputs.size();
+    case Function::kReduceScatter:
       return Reduce(call, inputs).substr(rank * shard_bytes, shard_bytes);
-    }
+    case Function::kScatter:
+      return inputs[call.root].substr(rank * shard_bytes, shard_bytes);
     default: {
       std::string gathered;
       for (const std::string& input : inputs) gathered += input;
@@ -69,6 +74,63 @@ Result Enqueue(const Call& call, const void* input, void* output, Communicator* 
     OutputOf(call, inputs, comm->rank()).copy(to, std::string::npos);
   });
   return Result::kSuccess;
+}
+
+// The sends and receives between ncclGroupStart and ncclGroupEnd. They progress together, so two
+// ranks may both send first. Each *lane* is a peer and a direction, and keeps its calls in order.
+class Group {
+ public:
+  enum class Direction { kSend, kReceive };
+
+  void Start() { ++depth_; }
+
+  Result Add(Direction direction, const Call& call, const void* buffer, int peer,
+             Communicator* comm, cudaStream_t stream) {
+    if (peer < 0 || peer >= comm->size() || peer == comm->rank())
+      Fail(call.Describe() + " has an invalid peer");
+    if (call.count == 0) return Result::kSuccess;
+    Start();
+    lanes_[{comm, peer, direction}].emplace_back(call, HostAlias(*comm, buffer));
+    streams_.push_back(stream);
+    return End();
+  }
+
+  Result End() {
+    if (--depth_ > 0 || streams_.empty()) return Result::kSuccess;
+    CollectiveQueue& queue = CollectiveQueue::Get();
+    queue.Push(streams_.front(), [lanes = std::exchange(lanes_, {})] {
+      std::vector<std::jthread> threads;
+      threads.reserve(lanes.size());
+      for (const auto& lane : lanes) threads.emplace_back(Run, lane.first, lane.second);
+    });
+    for (cudaStream_t stream : streams_) queue.WaitEvent(stream, streams_.front());
+    streams_.clear();
+    return Result::kSuccess;
+  }
+
+ private:
+  using Lane = std::tuple<Communicator*, int, Direction>;
+  using Transfers = std::vector<std::pair<Call, char*>>;
+
+  static void Run(const Lane& lane, const Transfers& transfers) {
+    const auto [comm, peer, direction] = lane;
+    for (const auto& [call, buffer] : transfers) {
+      if (direction == Direction::kSend) {
+        comm->SendTo(peer, call, buffer);
+      } else {
+        comm->ReceiveFrom(peer, call, buffer);
+      }
+    }
+  }
+
+  int depth_ = 0;
+  std::map<Lane, Transfers> lanes_;
+  std::vector<cudaStream_t> streams_;
+};
+
+Group& ThreadsGroup() {
+  thread_local Group group;
+  return group;
 }
 
 // Runs `work` after the queued collectives, and waits for it.
@@ -190,9 +252,34 @@ Result ncclCommDeregister(Communicator*, void* /*handle*/) { return Result::kSuc
 
 // --- Collectives ---
 
-// The calls of a group are queued one by one.
-Result ncclGroupStart() { return Result::kSuccess; }
-Result ncclGroupEnd() { return Result::kSuccess; }
+// The collectives of a group are queued one by one.
+Result ncclGroupStart() {
+  ThreadsGroup().Start();
+  return Result::kSuccess;
+}
+
+Result ncclGroupEnd() { return ThreadsGroup().End(); }
+
+Result ncclSend(const void* input, size_t count, DataType type, int peer, Communicator* comm,
+                cudaStream_t stream) {
+  return ThreadsGroup().Add(Group::Direction::kSend, {Function::kSend, type, count}, input, peer,
+                            comm, stream);
+}
+
+Result ncclRecv(void* output, size_t count, DataType type, int peer, Communicator* comm,
+                cudaStream_t stream) {
+  return ThreadsGroup().Add(Group::Direction::kReceive, {Function::kSend, type, count}, output,
+                            peer, comm, stream);
+}
+
+Result ncclScatter(const void* input, void* output, size_t output_count, DataType type, int root,
+                   Communicator* comm, cudaStream_t stream) {
+  const Call call = {.function = Function::kScatter,
+                     .type = type,
+                     .count = output_count * comm->size(),
+                     .root = root};
+  return Enqueue(call, root == comm->rank() ? input : nullptr, output, comm, stream);
+}
 
 Result ncclBroadcast(const void* input, void* output, size_t count, DataType type, int root,
                      Communicator* comm, cudaStream_t stream) {
@@ -236,9 +323,6 @@ Result ncclAllGather(const void* input, void* output, size_t count, DataType typ
 
 // Without these, the real NCCL would get a mock communicator and crash. Their parameters do not
 // matter.
-Result ncclSend() { Fail("ncclSend is not implemented"); }
-Result ncclRecv() { Fail("ncclRecv is not implemented"); }
-Result ncclScatter() { Fail("ncclScatter is not implemented"); }
 Result ncclAlltoAll() { Fail("ncclAlltoAll is not implemented"); }
 Result ncclCommShrink() { Fail("ncclCommShrink is not implemented"); }
 Result ncclCommWindowRegister() { Fail("ncclCommWindowRegister is not implemented"); }

@@ -15,9 +15,9 @@ namespace weightmesh::gpu_double::nccl {
 namespace {
 
 // These tables follow the order of their enums.
-constexpr std::array kFunctionNames = {"ncclCommInitRank", "ncclCommSplit", "ncclBroadcast",
-                                       "ncclReduce",       "ncclAllReduce", "ncclReduceScatter",
-                                       "ncclGather",       "ncclAllGather"};
+constexpr std::array kFunctionNames = {
+    "ncclCommInitRank",  "ncclCommSplit", "ncclBroadcast", "ncclReduce",  "ncclAllReduce",
+    "ncclReduceScatter", "ncclGather",    "ncclAllGather", "ncclScatter", "ncclSend"};
 constexpr std::array kOpNames = {"sum", "product", "max", "min", "average"};
 constexpr std::array kTypeNames = {"int8",    "uint8",    "int32",      "uint32",
                                    "int64",   "uint64",   "float16",    "float32",

@@ -21,6 +21,8 @@ enum class Function {
   kReduceScatter,
   kGather,
   kAllGather,
+  kScatter,
+  kSend,  // and the ncclRecv that meets it
 };
 
 struct Call {

@@ -53,8 +53,9 @@ void Send(int socket, const void* data, size_t bytes) {
 
 }  // namespace
 
-Communicator::Communicator(Options options) : options_(std::move(options)), sockets_(size(), -1) {
-  Connect();
+Communicator::Communicator(Options options) : options_(std::move(options)) {
+  sockets_ = Connect(options_.name);
+  pair_sockets_ = Connect(options_.name + "-pairs");
   CUuuid gpu;
   if (cuInit(0) != CUDA_SUCCESS || cuDeviceGetUuid(&gpu, device()) != CUDA_SUCCESS) {
     Fail("this rank has no GPU");
@@ -66,34 +67,38 @@ Communicator::Communicator(Options options) : options_(std::move(options)), sock
 }
 
 Communicator::~Communicator() {
-  for (const int socket : sockets_) {
-    if (socket >= 0) ::close(socket);
+  for (const std::vector<int>* sockets : {&sockets_, &pair_sockets_}) {
+    for (const int socket : *sockets) {
+      if (socket >= 0) ::close(socket);
+    }
   }
 }
 
 // Each rank connects to the lower ranks, and accepts the higher ones. Like NCCL, it has no timeout.
-void Communicator::Connect() {
+std::vector<int> Communicator::Connect(const std::string& name) {
+  std::vector<int> sockets(size(), -1);
   const int listener = NewSocket();
-  const sockaddr_un own = SocketAddress(options_.name, rank());
+  const sockaddr_un own = SocketAddress(name, rank());
   OrFail(::bind(listener, reinterpret_cast<const sockaddr*>(&own), sizeof own), "bind");
   OrFail(::listen(listener, size()), "listen");
   for (int peer = 0; peer < rank(); ++peer) {
-    const sockaddr_un address = SocketAddress(options_.name, peer);
-    sockets_[peer] = NewSocket();
-    while (::connect(sockets_[peer], reinterpret_cast<const sockaddr*>(&address), sizeof address) !=
+    const sockaddr_un address = SocketAddress(name, peer);
+    sockets[peer] = NewSocket();
+    while (::connect(sockets[peer], reinterpret_cast<const sockaddr*>(&address), sizeof address) !=
            0) {
       ::usleep(kConnectIntervalUs);
     }
-    Send(sockets_[peer], &options_.rank, sizeof options_.rank);
+    Send(sockets[peer], &options_.rank, sizeof options_.rank);
   }
   for (int connected = rank() + 1; connected < size(); ++connected) {
     const int socket =
         OrFail(TEMP_FAILURE_RETRY(::accept4(listener, nullptr, nullptr, SOCK_CLOEXEC)), "accept");
     int peer = 0;
     if (!Receive(socket, &peer, sizeof peer)) Fail("a rank has ended while it connected");
-    sockets_.at(peer) = socket;
+    sockets.at(peer) = socket;
   }
   ::close(listener);
+  return sockets;
 }
 
 Inputs Communicator::Exchange(const Call& call, const void* input) {
@@ -108,7 +113,7 @@ Inputs Communicator::Exchange(const Call& call, const void* input) {
 
   Inputs inputs(size());
   for (int sender = 0; sender < size() && !is_broken_; ++sender) {
-    if (is_broadcast && sender != call.root) continue;
+    if ((is_broadcast || call.function == Function::kScatter) && sender != call.root) continue;
     if (sender == rank()) {
       inputs[sender].assign(static_cast<const char*>(input), bytes);
       SendToAll(inputs[sender].data(), bytes);
@@ -118,6 +123,21 @@ Inputs Communicator::Exchange(const Call& call, const void* input) {
     }
   }
   return inputs;
+}
+
+void Communicator::SendTo(int peer, const Call& call, const void* input) {
+  Send(pair_sockets_[peer], &call, sizeof call);
+  Send(pair_sockets_[peer], input, call.InputBytes());
+}
+
+void Communicator::ReceiveFrom(int peer, const Call& call, void* output) {
+  Call sent;
+  if (!Receive(pair_sockets_[peer], &sent, sizeof sent)) return;
+  if (sent != call) {
+    Fail("the ranks make different calls: rank " + std::to_string(rank()) + " expects " +
+         call.Describe() + ", but rank " + std::to_string(peer) + " calls " + sent.Describe());
+  }
+  Receive(pair_sockets_[peer], output, call.InputBytes());
 }
 
 void Communicator::CheckCalls() {
@@ -134,8 +154,10 @@ void Communicator::CheckCalls() {
 }
 
 void Communicator::Abort() {
-  for (const int socket : sockets_) {
-    if (socket >= 0) ::shutdown(socket, SHUT_RDWR);
+  for (const std::vector<int>* sockets : {&sockets_, &pair_sockets_}) {
+    for (const int socket : *sockets) {
+      if (socket >= 0) ::shutdown(socket, SHUT_RDWR);
+    }
   }
 }
 

@@ -98,12 +98,24 @@ class Nccl(unittest.TestCase):
             same(call(comm, "ReduceScatter", own, AVERAGE, outputs=1), [10 * rank + 1])
             same(call(comm, "AllGather", own[:2], outputs=6), [0, 10, 1, 11, 2, 12])
             same(call(comm, "Gather", [rank], 1, outputs=3), [0, 1, 2] if rank == 1 else [0, 0, 0])
+            same(call(comm, "Scatter", own, 2, outputs=1), [10 * rank + 2])
             same(set(call(comm, "AllReduce", [rank] * LARGE, SUM)), {3})
             for dtype in range(BFLOAT16):
                 for op, wanted in {SUM: 9, PRODUCT: 24, MAX: 4, MIN: 2, AVERAGE: 3}.items():
                     same(call(comm, "AllReduce", [rank + 2], op, dtype=dtype), [wanted])
             one, three = 0x3F80, 0x4040
             same(call(comm, "AllReduce", [one], SUM, dtype=BFLOAT16), [three])
+
+        self.run_ranks(work, gpus=range(3))
+
+    def test_the_sends_and_receives_of_a_group_progress_together(self):
+        def work(comm, rank):
+            sent, received = Buffer([rank] * LARGE), Buffer([-1] * LARGE)
+            library.ncclGroupStart()
+            library.ncclSend(sent.address, c_size_t(LARGE), FLOAT32, (rank + 1) % 3, comm, None)
+            library.ncclRecv(received.address, c_size_t(LARGE), FLOAT32, (rank + 2) % 3, comm, None)
+            library.ncclGroupEnd()
+            self.assertEqual(set(received.read()), {(rank + 2) % 3})
 
         self.run_ranks(work, gpus=range(3))
 
