@@ -120,11 +120,13 @@ class Starter:
         first = points[min(points)]
         for rank, point in points.items():
             # With equal weights the step counts may differ a little: each machine may have saved
-            # its own optimizer, after skipping other updates.
+            # its own optimizer, after skipping other updates. Under a framework they may differ by
+            # any number, because a late machine skips the steps that pass while it joins.
             has_same_weights = (
                 point.weights == first.weights and first.weights not in self._overwritten
             )
-            tolerance = _SKIPPED_SHARE_MAX if has_same_weights else 0
+            skipped_share = 1 if point.loop_step else _SKIPPED_SHARE_MAX
+            tolerance = skipped_share if has_same_weights else 0
             is_same_step = math.isclose(
                 point.optimizer_step, first.optimizer_step, rel_tol=tolerance
             )
