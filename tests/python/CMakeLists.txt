@@ -27,6 +27,7 @@ weightmesh_python_tests(CI brief checkpoint_shards ddp_sharded shards LONG ddp_s
 weightmesh_python_tests(LONG integrations_lightning NEEDS module:lightning)
 weightmesh_python_tests(CI ddp_fleet LONG ddp_dealing ALL ddp_dealing_sweep
   NEEDS module:lightning module:transformers module:accelerate)
+weightmesh_python_tests(LONG ddp_dealing_trl NEEDS module:trl module:datasets)
 weightmesh_python_tests(CI ddp_transformers integrations_transformers mapped_weights
   NEEDS module:torch module:transformers module:accelerate)
 weightmesh_python_tests(ALL regime_models NEEDS module:torch module:transformers)
@@ -59,6 +60,9 @@ if(WEIGHTMESH_TEST_ON_GPU OR has_cuda_13)
   set(nccl ${options} COMMAND ${nccl_python} -B ddp/${stem}_test.py --verbose)
   weightmesh_script_test(NAME python_${stem}_test TIER CI ${nccl} TwoRanks)
   weightmesh_script_test(NAME python_${stem}_long_test TIER LONG ${nccl} EightRanks Torchrun Generated)
+  set(stem ddp_dealing_fsdp)
+  weightmesh_script_test(NAME python_${stem}_test TIER LONG NEEDS module:transformers module:accelerate ${options}
+    COMMAND ${nccl_python} -B dealing/${stem}_test.py --verbose)
   set(stem examples_gpu)
   weightmesh_script_test(NAME python_${stem}_test TIER LONG ${options} COMMAND ${nccl_python} -B examples/${stem}_test.py --verbose)
   if(ucx_with_cuda AND NOT WEIGHTMESH_TEST_ON_GPU)

@@ -95,6 +95,13 @@ class Lightning(Transformers):
         self.finish()
         self.assert_as_without_failures(4, repeated_steps=10)
 
+    def test_a_sharded_job_resumes_without_rank_0(self):
+        self.start_job(self.base._replace(is_sharded=True, passes=1), 2, [2, 2])
+        self.run_until(75)
+        self.lose(0)
+        self.finish()
+        self.assert_as_without_failures(4, repeated_steps=25)
+
 
 class Limits(FleetTest):
     def assert_needs_all_machines(self, script, cause):

@@ -1,36 +1,10 @@
-"""A script for transformers or Lightning that knows nothing of weightmesh, and notes what it does.
+"""A classifier for transformers or Lightning. It knows nothing of weightmesh, and takes notes."""
 
-The JSON in the variable SCRIPT has its settings (fleets.py). Each process appends *notes*, which
-are lines of [event, value], to a file of its own in the folder NOTES. The test steers it by files
-there: `hold` names the step before which all wait, and `crawl` makes each further step slower.
-`freezeK` names the step in whose evaluation K hangs, and `stallK` that in whose first pass it does.
-"""
-
-import json
 import os
-import pathlib
-import time
-import types
 
 import torch
 import torch.nn.functional as F
-
-S = types.SimpleNamespace(**json.loads(os.environ["SCRIPT"]))
-NOTES = pathlib.Path(os.environ["NOTES"])
-MACHINE = int(os.environ["MACHINE"])
-TEST_ROWS = 120  # any number of ranks up to 6 divides it, so that Lightning pads nothing
-
-
-def note(event, value):
-    with open(NOTES / f"{MACHINE}.{os.environ['LOCAL_RANK']}.notes", "a") as file:
-        file.write(json.dumps([event, value]) + "\n")
-
-
-def number_in(name):
-    try:
-        return int((NOTES / name).read_text())
-    except (OSError, ValueError):
-        return None
+from dealt_notes import MACHINE, TEST_ROWS, S, freeze_if_due, note, on_pass
 
 
 def make_rows(count, seed):
@@ -45,23 +19,6 @@ TEST = make_rows(TEST_ROWS, 0)
 def make_network():
     torch.manual_seed(0)
     return torch.nn.Sequential(torch.nn.Linear(8, 32), torch.nn.Tanh(), torch.nn.Linear(32, 3))
-
-
-def on_pass(step, rows, rate):
-    while step >= (number_in("hold") or 10**9):
-        time.sleep(0.02)
-    note("read", [step, rows.tolist(), rate])
-    freeze_if_due("stall", step)
-    crawled = max(step - (number_in("crawl") or step), 0)
-    time.sleep(S.seconds[MACHINE % len(S.seconds)] + 0.03 * crawled)
-    if S.gathers_in_passes:
-        torch.distributed.all_reduce(torch.ones(1))
-
-
-def freeze_if_due(name, step):
-    if step == number_in(f"{name}{MACHINE}"):
-        note("frozen", step)
-        time.sleep(600)
 
 
 @torch.no_grad()

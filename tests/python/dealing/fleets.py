@@ -1,4 +1,4 @@
-"""FleetTest: runs dealt_trainers.py on machines that come and go, and compares with plain ranks.
+"""FleetTest: runs a Trainer on machines that come and go, and compares with plain ranks.
 
 Each machine is a real launcher with a disk of its own, and gets a new number. The reference is the
 same script on ranks that have torchrun's variables, use gloo, and lose nobody.
@@ -17,12 +17,12 @@ from typing import NamedTuple
 from launcher.launches import eventually, read_text
 from lifecycle.trainer_jobs import TrainerJobTest
 
-SCRIPT = pathlib.Path(__file__).resolve().with_name("dealt_trainers.py")
+HERE = pathlib.Path(__file__).resolve().parent
 UNSYNCED_STEPS = 1  # what a machine has read in its last so many steps is certainly lost with it
 
 
 class Script(NamedTuple):
-    """The settings of dealt_trainers.py."""
+    """The settings of the scripts in this folder."""
 
     framework: str = "transformers"
     rows: int = 1000
@@ -47,6 +47,7 @@ def read_notes(folder, event, process="*"):
 
 class FleetTest(TrainerJobTest):
     preloaded = "transformers.trainer", "lightning.pytorch"
+    file = HERE / "dealt_trainers.py"
 
     def start_job(self, script, nnodes, sizes, *options):
         """`sizes` has the ranks of each machine that is there at first."""
@@ -61,7 +62,8 @@ class FleetTest(TrainerJobTest):
         role = role or f"--join=127.0.0.{min(self.fleet) + 1}:{self.port}"
         place = f"--address=127.0.0.{k + 1}", f"--port={self.port}", f"--nproc-per-node={size}"
         self.fleet[k] = self.ddp(
-            *(f"--token-file={self.token_file}", role, *place, *self.options, *self.python, SCRIPT),
+            *(f"--token-file={self.token_file}", role, *place, *self.options),
+            *(*self.python, self.file),
             cwd=self.disk(k),
             HOME=str(self.disk(k)),
             WEIGHTMESH_RUN_ID=self.folder.name,
@@ -150,7 +152,7 @@ class FleetTest(TrainerJobTest):
         with open(folder / "log", "w") as log:
             ranks = [
                 subprocess.Popen(
-                    [*self.python, SCRIPT],
+                    [*self.python, self.file],
                     env={**common, "RANK": str(k), "LOCAL_RANK": str(k)},
                     cwd=folder,
                     stdout=log,

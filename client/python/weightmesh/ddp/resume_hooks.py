@@ -28,7 +28,7 @@ import torch
 
 from .._ranks.ranks import Ranks
 from .._secrets import without_url_secrets
-from ..integrations._resume_marker import ResumeMarker, first_rates, scale_rates
+from ..integrations._resume_marker import ResumeMarker, checkpoint_with, first_rates, scale_rates
 from ..integrations._lightning_resume import use_resume_marker
 from ..integrations._saving import replaced
 from ..launcher.messages import say
@@ -62,12 +62,20 @@ class _JobResumeMarker(ResumeMarker):
                     f"the job has not finished, and resumes from {without_url_secrets(path)}. To "
                     f"start over instead, remove {self._file}"
                 )
+            path = path or self._find_unmarked()
             # A relative path also fits machines whose output folders are elsewhere.
             return path if path is None or "://" in path else os.path.relpath(path, self._folder)
 
         path = None if self._rank.agent.is_joining else self._rank.world().on_first(find_here)
         self._has_found = path is not None
         return path and self._resolve(path)
+
+    def _find_unmarked(self) -> str | None:
+        """A job that deals its work restarts without rank 0, also if it has written no marker."""
+        agent, files = self._rank.agent, self._rank.files
+        is_own_restart = files.info.restart_count and not (agent.plan.restarts or agent.run_count)
+        file = files.expected_file() if is_own_restart else None
+        return file and checkpoint_with(file)
 
     def common_rate_factors(self, rates: list[float]) -> list[float]:
         """The factors by which the user has changed the learning rates, equal on all ranks."""

@@ -150,6 +150,13 @@ class ScriptFiles:
         if step and step >= self.resumed_step:
             self.resumed_step, self.resumed_course = step, course
 
+    def expected_file(self) -> str | None:
+        """The weights of the checkpoint from which a restarted script must resume, if any."""
+        last = self._record.last_checkpoint() if self.info.expected_step else None
+        if last is None or not (last.has_optimizer and last.files):
+            return None
+        return os.path.join(self.info.folder, last.files[0])
+
     def before_write(self, target: object) -> None:
         """Keeps a restarted script from saving its fresh model over the trained one."""
         if self._read_step is not None or self.resumed_step or not self.info.expected_step:

@@ -257,6 +257,13 @@ def first_rates(optimizers: Iterable[torch.optim.Optimizer]) -> list[float]:
     return [float(group.get("initial_lr", group.get("lr")) or 0) for group in groups]
 
 
+def checkpoint_with(file: str) -> str | None:
+    """The framework's complete checkpoint that has this file of weights, or that is this file."""
+    return next(
+        (str(each) for each in (*list(Path(file).parents)[:2], file) if _stamp(str(each))), None
+    )
+
+
 def _describe(name: str, parameter: torch.Tensor) -> tuple[str, tuple[int, ...]]:
     is_lazy = isinstance(parameter, torch.nn.parameter.UninitializedParameter)
     return name, () if is_lazy else tuple(parameter.shape)
