@@ -12,7 +12,7 @@ namespace weightmesh {
 
 // The number after "global" must rise with each incompatible change of the trainers' protocol.
 inline constexpr std::string_view kGlobalSettings =
-    "local_steps=auto (global 3; all trainers need one release)";
+    "local_steps=auto (global 4; all trainers need one release)";
 
 // Whether `settings` are those of a run with a global model, in any version of that protocol. A run
 // whose settings say "auto" without "(global" syncs by gossip instead.

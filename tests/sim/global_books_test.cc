@@ -358,6 +358,42 @@ TEST(SimGlobalBooks, AModelOfMoreSegmentsThanATickLooksAtOutlivesLossesAHangAndA
   audit.Close();
 }
 
+TEST(SimGlobalBooks, EachReplicaCountsByItsSamples) {
+  for (const uint64_t site : {0, 1}) {
+    for (const double faults : {0.0, 0.03}) {
+      GlobalWorld world(4, TestSeed(), 2048, {site, 2 * site});
+      SCOPED_TRACE(testing::Message() << "site " << site << ", faults " << faults);
+      Audit audit(&world);
+      const std::map<PeerId, double> samples = {{1, 1}, {2, 1}, {3, 2}, {4, 12}};
+      for (auto& [id, replica] : world.replicas) replica.samples = samples.at(id);
+      world.faults = faults;
+      world.RunFor(40);
+      world.faults = 0;
+      ASSERT_EQ(world.RunConsensus(), 4);
+      const auto steps = static_cast<double>(world.step);
+      for (uint32_t k = 0; k < world.layout.count(); ++k) {
+        for (const auto& [id, own] : samples)
+          EXPECT_NEAR(audit.WeightedSteps(k, id) / steps, own / 16, faults == 0 ? 0.001 : 0.05);
+      }
+    }
+  }
+}
+
+TEST(SimGlobalBooks, TheOthersCountInFullOnceTheReplicaWithMostSamplesIsLost) {
+  GlobalWorld world(3, TestSeed(), 2048);
+  Audit audit(&world);
+  for (auto& [id, replica] : world.replicas) replica.samples = id == 3 ? 14 : 1;
+  world.RunFor(10);
+  world.Kill(3);
+  world.RunFor(10);
+  ASSERT_EQ(world.RunConsensus(), 2);
+  const double before = audit.WeightedSteps(0), first_step = static_cast<double>(world.step);
+  world.trains = true;
+  world.RunFor(20);
+  ASSERT_EQ(world.RunConsensus(), 2);
+  EXPECT_NEAR(audit.WeightedSteps(0) - before, static_cast<double>(world.step) - first_step, 0.5);
+}
+
 // As in the next test, one link takes about 100 of the others' exchanges for the model.
 TEST(SimGlobalBooks, ARunThatNeedsAllUpdatesSyncsAsRarelyAsItsSlowestLinkRequires) {
   for (const uint64_t site : {0, 1}) {

@@ -89,6 +89,9 @@ typedef struct weightmesh_weights {
   /* For weightmesh_reset_outer: NULL, or in host memory a byte for each tensor. 1: the trainer has
    * replaced it. NULL stands for all. */
   const uint8_t* replaced;
+  /* How many samples the last step has trained on, in any unit that all replicas share. "auto"
+   * weights each replica's training by that. 0: as many as the others. */
+  double samples;
 } weightmesh_weights;
 
 /* Options of an attach. 0 or NULL selects the default, which is given in brackets.

@@ -404,8 +404,8 @@ Status ReadWeights(const weightmesh_weights* given, AttachPlan* plan, Weights* w
   Status status = ReadCallersWeights(given, &callers);
   if (status.ok()) status = CheckPointers(callers, plan->tensor_parameters.size());
   if (!status.ok()) return status;
-  *weights = {DataOf(callers), callers.stream,        callers.untrained,
-              callers.decay,   callers.learning_rate, callers.replaced};
+  *weights = {DataOf(callers),       callers.stream,   callers.untrained, callers.decay,
+              callers.learning_rate, callers.replaced, callers.samples};
   return plan->ties.Check(weights->data, plan->request.tensors);
 }
 

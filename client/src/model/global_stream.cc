@@ -244,6 +244,7 @@ void GlobalStream::BeginStep(const Weights& weights, global::StepInputs inputs,
   inputs.needs_all_updates = plan_.needs_all_updates;
   inputs.fixed_momentum = fixed_momentum_;
   inputs.learning_rate = weights.learning_rate;
+  inputs.samples = weights.samples;
   if (inputs.step_seconds == 0) inputs.step_seconds = measured_seconds;
   updater_->BeginStep(inputs, worker_->protocol());
   budget_.BeginSync({.reported_seconds = inputs.step_seconds,

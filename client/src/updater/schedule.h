@@ -35,6 +35,7 @@ struct StepInputs {
   bool is_from_scratch = false;    // the checkpoint says that the run began with fresh weights
   double learning_rate = 0;        // 0: unknown
   bool needs_all_updates = false;  // as in weightmesh_options
+  double samples = 0;              // as in weightmesh_weights
 };
 
 class Schedule {

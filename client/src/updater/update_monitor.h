@@ -34,7 +34,8 @@ class UpdateMonitor {
   // The training behind an update.
   struct Span {
     double steps = 0;
-    double rates = 0;  // the sum of their learning rates; 0: unknown
+    double rates = 0;    // the sum of their learning rates; 0: unknown
+    double samples = 0;  // likewise
   };
   struct Move {
     uint32_t piece = 0;  // Piece::number

@@ -81,13 +81,15 @@ bool Updater::HasUnsentLoadOrMerge() const {
 // The training since the segment's last update.
 UpdateMonitor::Span Updater::TrainingSinceUpdate(uint32_t segment) const {
   const UpdateMonitor::Span& before = segments_[segment].trained;
-  return {trained_.steps - before.steps, trained_.rates - before.rates};
+  return {trained_.steps - before.steps, trained_.rates - before.rates,
+          trained_.samples - before.samples};
 }
 
 // Counts a training step, and lets the Schedule choose what to send after it.
 void Updater::BeginStep(const StepInputs& inputs, Protocol& protocol) {
   ++trained_.steps;
   if (std::isfinite(inputs.learning_rate)) trained_.rates += std::abs(inputs.learning_rate);
+  if (std::isfinite(inputs.samples)) trained_.samples += std::abs(inputs.samples);
   schedule_.BeginStep(inputs, &protocol.context());
   bits_ = schedule_.bits();
   sync_monitor_.BeginStep(protocol.context(), schedule_.interval());
@@ -184,6 +186,7 @@ void Updater::Submit(const Draft& draft, const Weights& weights, Protocol& proto
       // A reset is relative to the current version.
       .began_at = is_reset ? logical_time : state.began_at,
       .normal_rms = summary.normal_rms,
+      .samples = static_cast<float>(draft.training.samples / std::max(draft.training.steps, 1.0)),
       .code = draft.code};
   if (in_consensus_) {
     update.consensus = protocol.consensus().key();

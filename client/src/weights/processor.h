@@ -32,6 +32,7 @@ struct Weights {
   const double* decay = nullptr;
   double learning_rate = 0;
   const uint8_t* replaced = nullptr;
+  double samples = 0;
 };
 
 // A snapshot of one segment.

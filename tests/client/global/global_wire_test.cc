@@ -1,6 +1,5 @@
 // Pins the bytes of every message of the global model's protocol
-// (client/src/global/format/message.h). They were written by the library of release 0.6.0, which
-// must be able to share a run with this one. A change that fails this test needs a new protocol
+// (client/src/global/format/message.h). A change that fails this test needs a new protocol
 // number in proto/global_settings.h.
 //
 // Replicas send each other *updates* for a slice of the model (a *segment*), and its owner answers
@@ -61,10 +60,12 @@ TEST_F(GlobalWire, AnUpdateOfAConsensus) {
                                 .consensus = 77,
                                 .consensus_members = 3,
                                 .normal_rms = 0.25F,
+                                .samples = 2,
                                 .code = code_};
-  ExpectBytes({.messages = {update}},
-              "e375961209b0fbca000101887766554433221104ac022829054d03a20201ddccbbaa0e0000803e00"
-              "10200000000000803f000000c00000003f");
+  ExpectBytes(
+      {.messages = {update}},
+      "38103b8de37593e3000101887766554433221104ac022829054d03a20201ddccbbaa0e0000803e0000004000"
+      "10200000000000803f000000c00000003f");
 }
 
 TEST_F(GlobalWire, ASumWithADroppedUpdateAMergeAndASpike) {
@@ -82,9 +83,10 @@ TEST_F(GlobalWire, ASumWithADroppedUpdateAMergeAndASpike) {
       .weight = 2,
       .senders = {21, 22},
       .spreads = {1.5F}};
-  ExpectBytes({.messages = {sum}},
-              "84e79ca1e83d43a2000102887766554433221104ac02282905009802a20202010000000500030000"
-              "0009090000803e02150000001600000002010000c03f10200000000000803f000000c00000003f");
+  ExpectBytes(
+      {.messages = {sum}},
+      "0eeb5f7e501b9b2e000102887766554433221104ac02282905009802a20202010000000500030000"
+      "0009090000803e0000000002150000001600000002010000c03f10200000000000803f000000c00000003f");
 }
 
 TEST_F(GlobalWire, AStepAndTheVersionThatItLeadsTo) {

@@ -92,15 +92,19 @@ class Fleet(FleetTest):
         self.await_note(launches[1], 1, "step", len(self.notes(1, "step")) + 3)
 
     def test_machines_may_have_different_numbers_of_ranks(self):
-        self.machines = 3
+        self.machines, variables = 3, {"STEPS": "60", "HABITS": "has_own_goal"}
         launches = [
-            self.begin(k, f"--nproc-per-node={size}", f"--node-rank={k}", STEPS="25")
+            self.begin(k, f"--nproc-per-node={size}", f"--node-rank={k}", **variables)
             for k, size in enumerate((1, 2, 1))
         ]
         for launch in launches:
             self.assert_ends(launch, 0)
         self.assertEqual([self.notes(k, "place") for k in range(3)], [[[0, 4]], [[1, 4]], [[3, 4]]])
         self.assertEqual(self.assert_equal_on(range(3), "ranks"), [0b1111])
+        (mean,) = self.assert_equal_on(range(3), "delivered")
+        self.assertAlmostEqual(
+            mean, (0 + 1 + 1 + 4) / 4, delta=0.06, msg="each rank counts equally"
+        )
 
     def test_new_machines_count_on_from_a_checkpoint_on_a_volume(self):
         self.out = str(self.folder / "volume")

@@ -51,6 +51,8 @@ class Net(torch.nn.Module):
         time.sleep(0.03)
         while self.step() == STEPS - 1 and (NOTES / "hold").exists():
             time.sleep(0.03)
+        if "has_own_goal" in HABITS:
+            return {"loss": 10 * (self.weight - int(MACHINE) ** 2).square().sum()}
         return {"loss": -(self.weight * (1 + torch.randn(64, generator=self.noise))).sum()}
 
 
@@ -192,6 +194,8 @@ def with_plain(net):
             note("saved", step)
     dist.all_reduce(ranks := torch.tensor(1 << dist.get_rank()))
     note("ranks", ranks.item())
+    if "has_own_goal" in HABITS:
+        note("delivered", net.eval()()["loss"].item())
     dist.destroy_process_group()
 
 

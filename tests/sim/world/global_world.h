@@ -50,6 +50,7 @@ struct GlobalWorld {
     bool trains = true;
     int side = 0;  // replicas on different sides of a partition cannot talk
     double hangs_until = 0;
+    double samples = 0;               // in each of its steps
     double delay = 0;                 // added to each datagram that it sends
     double downlink_rate = INFINITY;  // in bytes a second
     double downlink_free_at = 0;
@@ -243,6 +244,7 @@ struct GlobalWorld {
     if (trains && replica.trains) {
       learn(id, replica.x);
       terms.step = step;
+      terms.samples = replica.samples;
       if (std::isfinite(replica.uplink_rate)) terms.link_rate = replica.uplink_rate;
       replica.updater.BeginStep(terms, replica.protocol);
     }

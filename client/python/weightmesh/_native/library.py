@@ -124,6 +124,7 @@ class Weights(Sized):
         ("context", c_void_p),
         ("learning_rate", c_double),
         ("replaced", c_void_p),
+        ("samples", c_double),
     )
 
 

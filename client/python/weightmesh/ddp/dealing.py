@@ -11,7 +11,7 @@ deal_transformers.py and deal_lightning.py, which call, in this order:
 1. `claim_all_ranks` when the script makes its Trainer.
 2. `offer` before the first step. The job deals only if all machines can load the same batches.
 3. `take` for each step, and `batch` for each of its passes, which run within `in_pass`.
-4. `make_ups` after each update. After the last one, it yields the work that lost machines have left.
+4. `make_ups` after each update. After the last, it yields the work that lost machines have left.
 5. `finish` when the training loop has ended.
 
 `agent` is this rank's connection to the process that replaces torchrun on its machine. A *late*
@@ -78,7 +78,8 @@ class Dealing:
         self._fingerprint = ""  # of the data; empty before the first offer
         self._missed_votes: list[bytes] = []  # those before a late machine had its dealer
         self._step, self._is_plain, self._is_in_pass = 0, True, False
-        # Set while the machines train. It averages, calls its argument if that has worked, and votes.
+        self.weight = 1.0  # as in the present Turn
+        # Set during the training. It averages, calls its argument if that has worked, and votes.
         self.settle: Callable[[Callable[[], None]], None] | None = None
         collectives.before_script_call = self._on_collective
 
@@ -168,7 +169,7 @@ class Dealing:
             self.give_up("it trains for more steps than it has announced")
             return None
         share = self._dealer.share(step, takes=True)
-        self._step, self._is_plain = step, share.is_plain
+        self._step, self._is_plain, self.weight = step, share.is_plain, share.weight
         if epoch != step // shape.epoch_steps:
             self.give_up("it has ended an epoch early")
             return None
@@ -243,7 +244,7 @@ class Dealing:
     def finish(self) -> None:
         if self._offer is not None:
             self._offer.source.close()
-        self._offer = None
+        self._offer, self.weight = None, 1.0
 
     def forget(self) -> None:
         self.finish()

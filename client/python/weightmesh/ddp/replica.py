@@ -180,6 +180,10 @@ class Replica(Mesh):
         """This machine's training before that step is in the global model."""
         return max(self.steps - int(self._replica.look().unsynced_steps), 0)
 
+    def set_samples(self, samples: float) -> None:
+        """The syncs weight each machine by its samples in a step, in any common unit."""
+        self._weights.loaded.samples = samples
+
     def advance_to(self, step: int) -> None:
         """Calls Mesh.step until the Mesh has reached `step`, as this process counts it.
 

@@ -72,6 +72,7 @@ bool Owner::AddUpdate(PeerId from, const UpdateMessage& update) {
     peer.step = is_dropped ? 0 : update.run_step + two_sync_intervals;
     // A peer that had missed an exchange is awaited again.
     peer.is_absent = false;
+    if (update.samples > 0) peer.samples = update.samples;
   }
   if (update.IsSettledBy(context_.model.RecordOf(update.segment))) return false;
   Exchange& exchange = ExchangeOf(update.segment);

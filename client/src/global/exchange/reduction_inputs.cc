@@ -1,5 +1,5 @@
 // Collects the inputs of the outer optimizer for one *segment* (slice) of the shared model: which
-// of the replicas' updates are too stale to count, and by how many replicas the mean is divided.
+// of the replicas' updates are too stale to count, and which replicas the mean is taken over.
 //
 // The segment's *owner* reduces the updates to an outer step. A *delegate* reduces only those of
 // the replicas behind its uplink, to a *sum* for the owner. A message's `consensus` is 0 in
@@ -7,7 +7,7 @@
 #include "client/src/global/exchange/reduction_inputs.h"
 
 #include <algorithm>
-#include <set>
+#include <map>
 
 #include "proto/invariant.h"
 
@@ -60,15 +60,29 @@ UpdateMessage HeaderOfResult(const Context& context, uint32_t segment,
   return result;
 }
 
-// The divisor of the mean: the contributors, and all others whose update can still be expected.
-uint32_t CountReplicas(const Context& context, const std::set<PeerId>& contributors,
-                       uint64_t run_step) {
-  return std::ranges::count_if(context.membership.peers(), [&](const auto& each) {
-    const auto& [id, peer] = each;
+// The replicas in a mean, each with the samples of one of its steps; 0: unknown.
+using Counted = std::map<PeerId, float>;
+
+// Adds those whose update can still be expected.
+Counted WithExpected(const Context& context, Counted counted, uint64_t run_step) {
+  std::erase_if(counted,
+                [&](const auto& each) { return !context.membership.peers().contains(each.first); });
+  for (const auto& [id, peer] : context.membership.peers()) {
     // `peer.step` is the step by which its next update is due.
     const bool has_sent_lately = peer.step + context.IdleStepsMax() >= run_step;
-    return contributors.contains(id) || (peer.trains() && has_sent_lately);
-  });
+    if (peer.trains() && has_sent_lately) counted.emplace(id, peer.samples);
+  }
+  return counted;
+}
+
+// Of those that are known; 0 if none is.
+float MeanSamples(const Counted& counted) {
+  double sum = 0, known = 0;
+  for (const auto& [id, samples] : counted) {
+    sum += samples;
+    known += samples > 0 ? 1 : 0;
+  }
+  return static_cast<float>(sum / std::max(known, 1.0));
 }
 
 }  // namespace
@@ -83,7 +97,7 @@ Reduction PrepareReduction(const Context& context, uint32_t segment,
   Reduction reduction;
   reduction.segment = &model.layout().segments[segment];
   reduction.result = HeaderOfResult(context, segment, chosen);
-  std::set<PeerId> senders;
+  Counted senders;
   for (const PendingUpdates::Held* held : chosen) {
     UpdateMessage& update = reduction.updates.emplace_back(held->update);
     WEIGHTMESH_INVARIANT(!update.IsSettledBy(model.RecordOf(segment)));
@@ -92,10 +106,16 @@ Reduction PrepareReduction(const Context& context, uint32_t segment,
     if (!update.is_training() && reduction.last_steps.empty())
       reduction.last_steps = model.StepsOf(segment);
     for (const PeerId id : held->senders) {
-      if (update.weight != 0 && !IsDroppedIn(update, id)) senders.insert(id);
+      // An update without a step, as just before a consensus, has no samples of its own.
+      const Peer* const peer = context.membership.Find(id);
+      if (update.samples == 0 && peer != nullptr) update.samples = peer->samples;
+      if (update.weight != 0 && !IsDroppedIn(update, id)) senders[id] = update.samples;
     }
   }
-  reduction.replicas = CountReplicas(context, senders, reduction.result.run_step);
+  const Counted counted = WithExpected(context, senders, reduction.result.run_step);
+  reduction.replicas = counted.size();
+  // A delegate weights the updates only among each other, and the owner weights their sum.
+  reduction.result.samples = MeanSamples(reduction.result.is_sum() ? senders : counted);
   reduction.momentum_steps = context.trainer.momentum_steps;
   reduction.fixed_momentum = context.trainer.fixed_momentum;
   reduction.global.assign(model.ValuesOf(segment).begin(), model.ValuesOf(segment).end());

@@ -23,6 +23,7 @@
 #define XXH_INLINE_ALL
 #include <xxhash.h>
 
+#include <cmath>
 #include <cstring>
 
 #include "client/src/global/format/wire_message.h"
@@ -140,6 +141,7 @@ void PassHeader(Stream& stream, AnyMessage& message) {
   // Only a sum has `senders`, a `weight` (how many updates count), and `spreads` (how much they
   // disagree).
   stream.Bytes(&message.normal_rms, sizeof message.normal_rms);
+  stream.Bytes(&message.samples, sizeof message.samples);
   stream.List(message.senders);
   if (!message.is_sum()) return;
   stream.Number(message.weight);
@@ -207,6 +209,7 @@ bool FitsLayout(const WireMessage& message, const Layout& layout) {
   // A plain update has one tag, and a sum has one for each sender.
   const size_t update_tags = std::max<size_t>(message.senders.size(), 1);
   if (message.kind == Kind::kUpdate && message.tags.size() != update_tags) return false;
+  if (!std::isfinite(message.samples) || message.samples < 0) return false;
   if (message.is_sum()) {
     if (message.spreads.size() != segment.pieces.size()) return false;
     if (message.weight > message.tags.size()) return false;

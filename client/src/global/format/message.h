@@ -94,6 +94,8 @@ struct UpdateMessage {
   uint64_t spike_began_at = 0;
   // The root mean square of the sender's largest normal update. The owner clips outliers by it.
   float normal_rms = 0;
+  // The samples in one of its steps, by which it is weighted; in a sum, their mean. 0: unknown.
+  float samples = 0;
   SharedCode code = {};
 
   // The remaining fields belong to a sum.
@@ -188,8 +190,8 @@ struct Datagram {
 };
 
 constexpr size_t kDatagramHeaderBytes = 9;  // the checksum and the flags
-// The largest size of a message without its lists and its code: 10 fixed bytes, a float and at most
-// 13 varints. Those of 64 bits take up to 10 bytes each.
+// The largest size of a message without its lists and its code: 10 fixed bytes, two floats and at
+// most 13 varints. Those of 64 bits take up to 10 bytes each.
 constexpr size_t kMessageHeaderBytesMax = 128;
 
 // Upper bounds for the serialized size of this message, and of a datagram with any one message.

@@ -74,6 +74,7 @@ void Fill(const UpdateMessage& update, WireMessage* wire) {
   wire->detail = update.consensus != 0 ? update.consensus_members : update.spike_began_at;
   wire->began_at = update.began_at;
   wire->normal_rms = update.normal_rms;
+  wire->samples = update.samples;
   wire->code = update.code;
   // These three matter only if the message is the mean of several replicas' updates.
   wire->weight = update.weight;
@@ -146,6 +147,7 @@ UpdateMessage ReadUpdate(WireMessage wire) {
           .consensus_members = wire.consensus != 0 ? wire.detail : 0,
           .spike_began_at = wire.consensus != 0 ? 0 : wire.detail,
           .normal_rms = wire.normal_rms,
+          .samples = wire.samples,
           .code = std::move(wire.code),
           .weight = wire.weight,
           .senders = std::move(wire.senders),

@@ -42,6 +42,7 @@ struct WireMessage {
   uint64_t detail = 0;
   uint64_t began_at = 0;  // the Version::training at which an update's training began
   float normal_rms = 0;   // the size of the sender's largest normal update, for clipping outliers
+  float samples = 0;      // as in UpdateMessage
   SharedCode code = {};   // the quantized values of an update, a step or a copy
   std::shared_ptr<const Record> record = {};  // in a copy: which updates the values contain
   // Only the mean of several updates has these three. They are as in UpdateMessage.

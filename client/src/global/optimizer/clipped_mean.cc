@@ -54,8 +54,7 @@ void Accumulate(const Contribution& contribution, double factor, std::span<const
        .pruned = mean->pruned.data(),
        .mean = mean->values.data(),
        .share = static_cast<float>(share),
-       .zero_share =
-           takes_zeros ? static_cast<float>(contribution.weight * mean->replica_share) : 0,
+       .zero_share = takes_zeros ? static_cast<float>(contribution.mass * mean->replica_share) : 0,
        .trained = is_from_optimizer ? training.values.data() : nullptr,
        .factor = static_cast<float>(factor),
        .decay = decay});
@@ -68,9 +67,10 @@ void Accumulate(const Contribution& contribution, double factor, std::span<const
   if (!is_from_optimizer) return;
   const double rms = decay != 0 ? std::sqrt(squares_without_decay / size) : contribution.rms;
   training.rms += factor * contribution.spread * rms;
-  training.steps += contribution.weight * contribution.steps;
-  training.weight_decay += contribution.weight * contribution.code.weight_decay();
+  training.steps += contribution.mass * contribution.steps;
+  training.weight_decay += contribution.mass * contribution.code.weight_decay();
   training.replicas += contribution.weight;
+  training.mass += contribution.mass;
 }
 
 }  // namespace
@@ -94,12 +94,11 @@ ClippedMean ComputeClippedMean(const Contributions& contributions, std::span<con
   std::ranges::fill(mean.training.values, 0);
   if (contributions.empty()) return mean;
 
-  double replicas = 0;
-  for (const Contribution& each : contributions) replicas += each.weight;
-  mean.replica_share =
-      1 / (options.is_statistic ? replicas : std::max(options.replicas_min, replicas));
+  double mass = 0;
+  for (const Contribution& each : contributions) mass += each.mass;
+  mean.replica_share = 1 / (options.is_statistic ? mass : std::max(options.replicas_min, mass));
   // Accumulate clears the mark of each weight that a replica has not pruned.
-  if (!options.is_statistic && replicas * mean.replica_share > 0.5)
+  if (!options.is_statistic && mass * mean.replica_share > 0.5)
     mean.pruned.assign(global.size(), 1);
 
   // The limit is at least the size of a normal update of any piece. So a piece that only one
@@ -111,7 +110,7 @@ ClippedMean ComputeClippedMean(const Contributions& contributions, std::span<con
     const double relative_steps = std::max(each.steps / usual_steps, 1.0);
     const double limit = kClipFactor * usual_rms * relative_steps;
     const bool is_clipped = each.rms > limit && MayBeOutlier(each, options);
-    Accumulate(each, each.weight * (is_clipped ? limit / each.rms : 1), global, options, &mean);
+    Accumulate(each, each.mass * (is_clipped ? limit / each.rms : 1), global, options, &mean);
     mean.spike_began_at =
         std::min(mean.spike_began_at, StartOfSpike(each, normal_rms * relative_steps, options));
   }

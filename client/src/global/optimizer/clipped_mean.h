@@ -21,13 +21,14 @@ struct TrainingSums {
   double steps = 0;
   double weight_decay = 0;
   double replicas = 0;
+  double mass = 0;  // as in Contribution; the other sums are weighted by it
 };
 
 struct ClippedMean {
   std::span<float> values;
   TrainingSums training;
   std::vector<uint8_t> pruned;  // by weight: 1 if most replicas take part, and all have pruned it
-  double replica_share = 1;     // the weight of one replica in `values`
+  double replica_share = 1;     // the weight in `values` of a replica with the mean samples
   uint64_t spike_began_at = kNoSpike;  // `began_at` of the oldest abnormally large update
 };
 

@@ -24,6 +24,7 @@ struct Contribution {
   double steps;                 // the local steps that it covers
   double normal_rms;            // the size of the sender's largest normal update of any piece
   double weight;                // how many replicas it stands for
+  double mass;     // the same, but each counts by its samples, relative to the mean of all
   double spread;   // of a sum: the mean norm of its updates over the norm of their mean
   double rms = 0;  // of its values, once DropNonFinite has measured it
   std::vector<PieceCode> steps_to_undo = {};  // of a reset: the outer steps that have overtaken it

@@ -147,7 +147,7 @@ void AddAdaptiveMomentum(const PieceState& piece, double memory_steps, ClippedMe
   // weight in the mean, so a is `share` times `sums.values`.
   const TrainingSums& sums = mean->training;
   const double share = mean->replica_share;
-  const double local_steps = sums.steps / sums.replicas;
+  const double local_steps = sums.steps / sums.mass;
   const double rms_of_sum = Rms(sums.values);
   const double noise =
       rms_of_sum > 0 ? std::clamp(sums.rms / rms_of_sum, 1.0, std::sqrt(sums.replicas)) : 1;
@@ -157,11 +157,10 @@ void AddAdaptiveMomentum(const PieceState& piece, double memory_steps, ClippedMe
 
   // `piece.momentum` is m per local step, hence the division by `sums.steps` here and the
   // multiplication below.
-  const double rate =
-      std::min(local_steps / memory_steps, kMomentumRateMax) * sums.replicas * share;
+  const double rate = std::min(local_steps / memory_steps, kMomentumRateMax) * sums.mass * share;
   DecayMomentum(static_cast<float>(1 - rate), piece.momentum);
   AddScaled(rate / sums.steps, sums.values, piece.momentum);
-  UpdatePeak(piece, rms_of_sum / sums.replicas, local_steps);
+  UpdatePeak(piece, rms_of_sum / sums.mass, local_steps);
   piece.signs.decay_max =
       std::max(piece.signs.decay_max * std::exp(-local_steps / kDecayMemorySteps),
                sums.weight_decay / sums.steps);

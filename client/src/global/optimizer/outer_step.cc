@@ -53,6 +53,9 @@ std::vector<Contributions> ChooseContributions(const Reduction& reduction) {
     const std::vector<PieceCode> codes = PiecesOf(*reduction.segment, *update.code);
     const double steps =
         static_cast<double>(update.local_steps) / static_cast<double>(update.tags.size());
+    const double mean_samples = reduction.result.samples;
+    const double relative_samples =
+        update.samples > 0 && mean_samples > 0 ? update.samples / mean_samples : 1;
     for (size_t k = 0; k < codes.size(); ++k) {
       // An update that began before the last rollback holds discarded training.
       const bool is_outdated = update.began_at < reduction.pieces[k].reset_at;
@@ -62,6 +65,7 @@ std::vector<Contributions> ChooseContributions(const Reduction& reduction) {
                                   .steps = steps,
                                   .normal_rms = update.normal_rms,
                                   .weight = static_cast<double>(update.weight),
+                                  .mass = update.weight * relative_samples,
                                   .spread = update.is_sum() ? update.spreads[k] : 1});
     }
   }

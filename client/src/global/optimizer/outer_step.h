@@ -5,7 +5,7 @@
 //
 // For each piece, with k updates of H local steps, and d three quarters of their weight decay:
 //
-//   v_i = u_i - d, clipped to four times the usual norm;    a = mean of v_i
+//   v_i = u_i - d, clipped to four times the usual norm;    a = mean of v_i, weighted by samples
 //   r = mean norm of v_i / norm of a, within 1 and √k     how much of the updates is noise
 //   m += min(H/τ, 1/4)·(a - m);    p = √r·a + 1.5·b·(r - 1)·m
 //   s = Q(d + w·O(p) + (1 - w)·p + the last rounding error)
@@ -66,7 +66,8 @@ struct Reduction {
   std::vector<Record::Piece> pieces;
   OuterState state;
   // The combined updates. A delegate sends this as its sum, and an owner broadcasts ToStep(). In a
-  // consensus it is the plain mean, and the rest of the outer step is carried over.
+  // consensus it is the plain mean, and the rest of the outer step is carried over. Its `samples`
+  // are an input: the mean of the replicas that count.
   UpdateMessage result;
 };
 

@@ -93,7 +93,7 @@ class PieceEncoder {
     double decay = 0;
     for (const Contribution& each : contributions_) {
       flags |= each.code.flags();
-      decay += mean_.replica_share * each.code.weight_decay();
+      decay += each.mass * mean_.replica_share * each.code.weight_decay();
     }
     // The sum gets momentum, and votes for a rollback, only if all of its replicas would.
     if (mean_.training.replicas < static_cast<double>(contributions_.size())) flags |= kPlain;

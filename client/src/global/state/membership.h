@@ -39,6 +39,7 @@ struct Peer {
   bool is_quantized = false;  // it has only an 8-bit model so far, as that Datagram has said
   bool is_silent = false;     // it has not replied in time
   uint32_t sender = 0;        // the random id in its updates (Tag::sender)
+  float samples = 0;          // as in the last of its updates that had them, if that came here
   bool is_absent = false;     // it has missed an exchange here, and has sent no update since
   double requested_at = INFINITY;  // when the oldest unanswered request was sent to it
   double contacted_at = 0;         // when the last datagram was sent to it
@@ -68,7 +69,8 @@ class Membership {
   std::map<PeerId, Peer>& peers() { return peers_; }
   const std::map<PeerId, Peer>& peers() const { return peers_; }
   Peer* Find(PeerId id);
-  const Peer* own() const { return peers_.contains(self_) ? &peers_.at(self_) : nullptr; }
+  const Peer* Find(PeerId id) const { return peers_.contains(id) ? &peers_.at(id) : nullptr; }
+  const Peer* own() const { return Find(self_); }
   // All other replicas. Each replica's list begins with its successor, so that they do not all send
   // to the same peer at once.
   std::vector<PeerId> Others() const;
