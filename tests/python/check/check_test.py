@@ -15,6 +15,7 @@ import unittest
 
 from check.checks import CheckTest
 from launcher.launches import descendants, eventually
+from weightmesh.check import ddp_job
 
 NO_GPU = {"CUDA_VISIBLE_DEVICES": ""}
 NOT_TESTED = "second machine", "RDMA", "GPUDirect", "GPU kernels", "shared GPU memory"
@@ -146,6 +147,16 @@ class TwoMachines(CheckTest):
         self.assertRegex(rows["second machine"], "^FAILED: the token is refused")
         rows = self.rows(self.start("link", "--serve", *options, "--join-seconds=1"), code=0)
         self.assertRegex(rows["second machine"], "^not tested: none has joined within 1 s")
+
+
+class Causes(unittest.TestCase):
+    def test_the_exception_and_the_reason_of_nccl_are_named_but_not_its_banner(self):
+        log = (
+            "NCCL version 2.32.3\n[rank0]: torch.distributed.DistBackendError: NCCL at a.cpp\n"
+            "[rank0]: Last error:\n[rank0]: no space in /dev/shm\nthe trainer has ended\n"
+        )
+        self.assertRegex(ddp_job._find_cause(log, 1), "1: torch.* a.cpp; no space in /dev/shm$")
+        self.assertRegex(ddp_job._find_cause("NCCL version 2.32.3\nKilled\n", 1), "1: Killed$")
 
 
 if __name__ == "__main__":

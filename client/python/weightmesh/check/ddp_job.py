@@ -32,6 +32,9 @@ _MACHINES = 2
 _RANKS_PER_MACHINE_MAX = 2  # Two ranks make NCCL communicate, and more only take longer to start.
 # A weight stays 1 away from its target if its rank's training is lost, and ends near 0 otherwise.
 _ERROR_MAX = 0.3
+# In a run of a short known length, a step waits for a late sync. Otherwise a fast GPU would take
+# all steps before the first one.
+_RUN_STEPS = 64
 _POLL_SECONDS = 1  # how often the ranks' notes are read
 
 
@@ -81,6 +84,7 @@ def _launch(context: Context, folder: Path, backend: str, ranks: int) -> int:
     """Runs the launcher, and returns its exit code. Meanwhile it records what the ranks do."""
     command = [sys.executable, "-m", "weightmesh", "run", "--ddp", f"--local={_MACHINES}"]
     command += [f"--nproc-per-node={ranks}", "--daemon-option=--paths=stream"]
+    command += [f"--steps={_RUN_STEPS}"]
     if backend == "nccl":  # The launcher would give each simulated machine only half of the GPUs.
         visible = os.environ.get("CUDA_VISIBLE_DEVICES") or ",".join(map(str, range(ranks)))
         command += ["env", f"CUDA_VISIBLE_DEVICES={visible}"]
@@ -102,6 +106,11 @@ def _read_notes(folder: Path) -> list[Notes]:
 
 def _find_cause(log: str, code: int) -> str:
     """Returns the job's first error, because the later ones usually follow from it."""
-    errors = re.findall(r"[\w.]*(?:Error|Exception): .*|.*NCCL.*", log)
+    errors = re.findall(r"[\w.]*(?:Error|Exception): .*", log) or re.findall(
+        r".*NCCL(?! version| INFO).*", log
+    )
     last_line = log.strip().rpartition("\n")[2]
-    return f"the job has failed with exit code {code}: {errors[0] if errors else last_line}"
+    # PyTorch's exception ends with these two lines, of which the second has NCCL's own reason.
+    reasons = re.findall(r"Last error:\n(?:\[rank\d+\]: )?(.+)", log)
+    cause = "; ".join([errors[0] if errors else last_line, *reasons[:1]])
+    return f"the job has failed with exit code {code}: {cause}"
