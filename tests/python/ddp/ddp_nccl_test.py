@@ -26,6 +26,7 @@ TRAININGS = (
     *("evaluates_alone", "evaluates_first", "evaluates_alone_large", "evaluates_alone_gloo"),
     *("fully_sharded", "hybrid_sharded", "half_precision", "interface"),
 )
+SELF_CHECKING = "local_shards", "bound_device", "filled_from_meta"
 # A weight ends with an error of about 1 if the data of its rank were not learned.
 # The final average alone leaves 0.5, so this bound also needs background syncs.
 ERROR_MAX = 0.3
@@ -77,7 +78,7 @@ class NcclTest(DdpTest):
             (refusal,) = self.assert_equal_on(ranks, "refusal")
             self.assertIn("cannot run this script", refusal)
             self.assertIn("CUDA graph", refusal)
-        elif name not in ("local_shards", "interface"):  # These check their own results.
+        elif name not in (*SELF_CHECKING, "interface"):  # These check their own results.
             (model,) = self.assert_equal_on(ranks, name)
             self.assertLess(model["error"], ERROR_MAX)
             if name == "saves_on_cpu":
@@ -87,7 +88,7 @@ class NcclTest(DdpTest):
 class TwoRanks(NcclTest):
     def test_two_machines_of_two_ranks(self):
         self.assert_job_is_right(
-            2, selected("plain", *TRAININGS, "local_shards", "sync_batch_norm", "captures_graph")
+            2, selected("plain", *TRAININGS, *SELF_CHECKING, "sync_batch_norm", "captures_graph")
         )
 
 

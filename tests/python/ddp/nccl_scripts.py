@@ -13,6 +13,7 @@ import gc
 import hashlib
 import os
 import sys
+import warnings
 from unittest import mock
 
 import gpus  # noqa: F401
@@ -172,6 +173,32 @@ def local_group():
         assert_sums_ranks(group)
 
     return train(model, after_step=log)
+
+
+def bound_device():
+    """A later group has the GPU of the first, which is not that of the local rank."""
+    other = torch.device("cuda", (GPU.index + 1) % LOCAL_SIZE)
+    with torch.cuda.device(other):
+        init(device_id=other)
+        group, _ = dist.new_subgroups(LOCAL_SIZE, timeout=TIMEOUT)
+        assert group.bound_device_id == other, group.bound_device_id
+        dist.all_reduce(ones := torch.ones(1, device=other), group=group)
+        assert ones.item() == LOCAL_SIZE
+
+
+def filled_from_meta():
+    from torch.distributed.checkpoint.state_dict import StateDictOptions, set_model_state_dict
+    from torch.distributed.fsdp import fully_shard
+
+    init()
+    fully_shard(layer := nn.Linear(8, 8, bias=False, device="meta"))
+    saved = {"weight": torch.full((8, 8), 3.0)} if RANK == 0 else {}
+    options = StateDictOptions(full_state_dict=True, broadcast_from_rank0=True)
+    with warnings.catch_warnings():
+        warnings.filterwarnings("ignore", "`_get_pg_default_device`")  # also under torchrun
+        set_model_state_dict(layer, saved, options=options)
+    assert layer.weight.is_cuda
+    assert layer.weight.to_local().cpu().eq(3).all()
 
 
 def local_shards():

@@ -91,6 +91,8 @@ def install(rank: Rank) -> None:
     _hook_world(rank)
     _hook_timeouts(rank)
     after_import(internals.BROADCAST_TENSORS.module, _hook_state_dict_broadcast)
+    if internals.DEFAULT_DEVICE.exists():
+        internals.DEFAULT_DEVICE.around(functools.partial(_find_default_device, rank))
     _hook_new_groups(rank)
     for name in filter(vars(dist).__contains__, _COLLECTIVES):
         around(dist, name)(functools.partial(_call_collective, rank))
@@ -132,6 +134,9 @@ def _hook_world(rank: Rank) -> None:
         agent.timeout_ms = int(1e3 * (given.get("timeout") or _DEFAULT_TIMEOUT).total_seconds())
         agent.backend_timeout_ms = _backend_timeout_ms(given.get("timeout"), backend)
         store = vars(dist)["FileStore"](os.path.join(agent.folder, f"store-{next(starts)}"), -1)
+        # Ranks wait in the store for each other when they make a group.
+        store.set_timeout(datetime.timedelta(milliseconds=agent.backend_timeout_ms))
+        rank.bound_device = device
         try:
             inner(BACKEND, store=store, rank=agent.rank, world_size=agent.world_size)
             _show_backend(dist.group.WORLD, backend)
@@ -175,6 +180,9 @@ def _hook_new_groups(rank: Rank) -> None:
             timeout_ms = _backend_timeout_ms(given.get("timeout"), backend)
             agent.backend_timeout_ms = min(agent.backend_timeout_ms, timeout_ms)
             rank.wait_for_local_ranks(list(map(int, ranks)))  # its members connect to each other
+            # PyTorch takes the GPU from the default group, but a WorldGroup has none.
+            if rank.bound_device is not None and given.get("device_id") is None:
+                named.update(supported(inner, device_id=rank.bound_device))
             return inner(*arguments, **named)
         local = given.get("use_local_synchronization")
         options = supported(inner, use_local_synchronization=local)
@@ -240,6 +248,11 @@ def _hook_state_dict_broadcast(module: ModuleType) -> None:
 
     if internals.BROADCAST_TENSORS.exists():
         internals.BROADCAST_TENSORS.around(broadcast)
+
+
+def _find_default_device(rank: Rank, inner: Function, group: object = None) -> object:
+    """A WorldGroup has no devices. PyTorch puts tensors from the meta device on the result."""
+    return inner(rank.machine_group if spans_machines(group) else group)
 
 
 def _call_collective(rank: Rank, inner: Function, /, *arguments: object, **named: object) -> object:

@@ -86,6 +86,7 @@ FOR_ALL_SCRIPTS = (
 # Older releases lack these, and the features that need them.
 CONFIGS_OF_GROUPS = Name(_C10D, "_pg_backend_config")
 SET_TIMEOUT = Name(_C10D, "_set_pg_timeout")
+DEFAULT_DEVICE = Name(_C10D, "_get_pg_default_device")
 BROADCAST_TENSORS = Name("torch.distributed._state_dict_utils", "_broadcast_tensors")
 SAVE_STATE_DICT = Name("torch.distributed.checkpoint.state_dict_saver", "_save_state_dict")
 LOAD_STATE_DICT = Name("torch.distributed.checkpoint.state_dict_loader", "_load_state_dict")

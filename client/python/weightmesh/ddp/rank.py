@@ -57,6 +57,7 @@ class Rank:
     # that its broadcasts can never pair up with those of DDP.
     machine_group: ProcessGroup | None = None
     mesh_group: ProcessGroup | None = None  # also None if the machine has one rank
+    bound_device: torch.device | None = None  # the `device_id` of init_process_group
 
     def __init__(self) -> None:
         self.models, self.passes, self.reports = Models(), Passes(), Reports()
