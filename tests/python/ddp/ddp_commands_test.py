@@ -5,6 +5,7 @@ that were started with different arguments. Jobs runs real launchers on loopback
 command that calls torchrun itself. The *token* is the secret that admits a machine to a job.
 """
 
+import io
 import json
 import os
 import pathlib
@@ -88,6 +89,30 @@ class Flags(unittest.TestCase):
                 self.assertEqual((last.ddp.node_rank, last.members), (2, [first.address]))
                 with self.assertRaisesRegex(ValueError, "weightmesh token"):
                     self.request(line.format(2), token="")
+
+    def test_the_variables_of_torchrun_stand_for_its_flags(self):
+        job = {"PET_NNODES": "3", "PET_NPROC_PER_NODE": "2", "PET_NODE_RANK": "2", "PET_TEE": "3"}
+        job.update(PET_MASTER_ADDR="127.0.0.9", PET_MASTER_PORT="29", PET_STANDALONE="0")
+        self.enterContext(mock.patch.dict(os.environ, job))
+        for line in "a.py", "torchrun a.py", "bash run.sh":
+            last = self.request(line)
+            self.assertEqual((last.ddp.node_rank, last.ddp.nproc_per_node), (2, "2"))
+            self.assertEqual(list(map(str, last.members)), ["127.0.0.9:29"])
+            self.said.assert_not_called()
+        first = self.request("--node-rank 0 torchrun --nproc-per-node 4 a.py")
+        self.assertEqual((first.replicas, first.port, first.ddp.nproc_per_node), (3, 29, "4"))
+        os.environ["PET_NNODES"] = "many"
+        with mock.patch("sys.stderr", io.StringIO()) as errors, self.assertRaises(SystemExit):
+            self.request("a.py")
+        self.assertIn("in the variable PET_NNODES: error", errors.getvalue())
+
+    def test_with_c10d_all_machines_may_have_the_node_rank_0(self):
+        flags = "--nnodes 2 --node_rank 0 --rdzv_backend c10d --rdzv_endpoint"
+        for port, program in (32, ""), (33, "torchrun"):
+            requests = [self.request(f"{program} {flags} 127.0.0.9:{port} a.py") for _ in "ab"]
+            self.assertEqual([each.is_first for each in requests], [True, False])
+            behind_nat = f"{program} {flags} 127.0.0.9:{port} --rdzv_conf is_host=1 a.py"
+            self.assertTrue(self.request(behind_nat).is_first)
 
     def test_the_default_file_of_accelerate_counts(self):
         self.write_config("default_config.yaml", ACCELERATE_CONFIG.replace("rank: 0", "rank: 2"))

@@ -11,6 +11,7 @@ reboot: its replicas have left the training, and its daemon accepts no new ones.
 from __future__ import annotations
 
 import argparse
+import os
 import re
 from typing import Callable, NoReturn, Sequence
 
@@ -251,11 +252,17 @@ def parse(arguments: Sequence[str], version: str) -> argparse.Namespace:
     options = parser.parse_args(arguments)
     if options.action == "run" and options.ddp:
         # The command may itself be `torchrun --nnodes 2 ...`. Parse again with its flags in front
-        # of the user's own, which then win.
+        # of the user's own, which then win. torchrun's variables count least.
         inner = inner_flags.find(
             read_command(options), bool(options.join), has_master_addr=bool(options.master_addr)
         )
-        return parser.parse_args(["run", *inner, *arguments[1:]])
+        variables, program = torchrun_flags.read_variables(os.environ), run.prog
+        for variable, word in variables.items():
+            run.prog = f"{program}, in the variable {variable}"  # for the error of a wrong value
+            run.parse_args([word])
+        run.prog = program
+        options = parser.parse_args(["run", *variables.values(), *inner, *arguments[1:]])
+        options.variables = tuple(variables)
     return options
 
 

@@ -13,6 +13,8 @@ import re
 from pathlib import Path
 from typing import Sequence
 
+from .torchrun_flags import picks_first_machine
+
 # The first words of such a command, after those of the Python interpreter.
 _TORCHRUN = ["torchrun"], ["-m", "torch.distributed.run"], ["-m", "torch.distributed.launch"]
 _ACCELERATE = ["accelerate", "launch"], ["accelerate-launch"], ["-m", "accelerate.commands.launch"]
@@ -47,6 +49,9 @@ def find(command: Sequence[str], has_join: bool, has_master_addr: bool) -> list[
     settings = _read_flags(words[len(head) :])
     if head in _ACCELERATE:
         settings = _translate_accelerate(settings)
+    is_picked = picks_first_machine(settings.get("rdzv_backend"), settings.get("rdzv_conf"))
+    if is_picked and "rdzv_endpoint" in settings and settings.get("node_rank") == "0":
+        del settings["node_rank"]
     if has_master_addr:
         settings.pop("rdzv_endpoint", None)
     needs_rendezvous = settings.get("nnodes", "1") not in ("1", "1:1") and not has_join

@@ -8,6 +8,8 @@ module:
 - Flags that describe the job, such as --master-addr, become the launcher's own options.
 - Flags that have no meaning here are accepted and ignored, with a message that says why.
 
+Like torchrun, it also takes each flag from a variable such as PET_NNODES, as Kubeflow sets them.
+
 `add_options` comes before the parsing, and `translate` after it. In `options`, `replicas` is
 --nnodes, and `local` is the number of nodes that this launch simulates on its machine.
 """
@@ -15,7 +17,9 @@ module:
 from __future__ import annotations
 
 import argparse
+import re
 import socket
+from typing import Mapping
 
 from .addresses import CONTROL_PORT, Address, is_loopback, parse_address, try_port
 from .messages import say
@@ -38,11 +42,35 @@ _IGNORED = {
 _ENDPOINT = "rdzv_endpoint", "master_addr", "master_port"  # these say where the machines meet
 _FLAGS = *_ENDPOINT, "local_addr", "standalone", "no_python", *_IGNORED
 _SWITCHES = "standalone", "no_python", "run_path", "virtual_local_rank"  # flags without a value
+_SHARED = "nnodes", "nproc_per_node", "node_rank", "max_restarts"  # the launcher has these, too
 _SHORT = {"redirects": ["-r"], "tee": ["-t"]}
 
 
 def _flag(name: str) -> str:
     return "--" + name.replace("_", "-")
+
+
+def _variable(name: str) -> str:
+    return f"PET_{name.upper()}"
+
+
+def read_variables(environment: Mapping[str, str]) -> dict[str, str]:
+    """By variable, the word that stands for it on the command line."""
+    values = {name: environment.get(_variable(name), "") for name in (*_SHARED, *_FLAGS)}
+    return {
+        _variable(name): _flag(name) if name in _SWITCHES else f"{_flag(name)}={value}"
+        for name, value in values.items()
+        if value and not (name in _SWITCHES and value == "0")
+    }
+
+
+def picks_first_machine(backend: str | None, configuration: str | None) -> bool:
+    """Whether the rendezvous ignores --node-rank 0, which all machines may then have.
+
+    The machine that owns the endpoint comes first. Behind a NAT, `is_host` must tell it so.
+    """
+    is_host = re.search(r"\bis_host *= *(1|t|y)", configuration or "", re.IGNORECASE)
+    return backend not in (None, "static") and not is_host
 
 
 def add_options(run: argparse.ArgumentParser) -> None:
@@ -51,6 +79,7 @@ def add_options(run: argparse.ArgumentParser) -> None:
         spellings = dict.fromkeys([_flag(name), f"--{name}", *_SHORT.get(name, ())])
         action = "store_true" if name in _SWITCHES else "store"
         run.add_argument(*spellings, action=action, default=None, help=argparse.SUPPRESS)
+    run.set_defaults(variables=())  # those of `read_variables`
 
 
 def translate(options: argparse.Namespace, has_scheduler: bool) -> None:
@@ -58,7 +87,11 @@ def translate(options: argparse.Namespace, has_scheduler: bool) -> None:
     given = [name for name in _FLAGS if getattr(options, name) is not None]
     if given and not options.ddp:
         raise ValueError(f"{_flag(given[0])} is for a torchrun script: add --ddp")
+    given = [name for name in given if _variable(name) not in options.variables]
     ignored = dict(_IGNORED)
+    is_picked = picks_first_machine(options.rdzv_backend, options.rdzv_conf)
+    if options.rdzv_endpoint and is_picked and options.node_rank == 0:
+        options.node_rank = None
     if options.standalone:
         if (options.replicas or 1) > options.local or options.join is not None:
             raise ValueError("--standalone is for one machine: omit it, or --nnodes and --join")
