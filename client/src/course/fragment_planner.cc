@@ -32,6 +32,8 @@
 #include <span>
 #include <utility>
 
+#include "client/src/base/divide_up.h"
+
 namespace weightmesh::client {
 namespace {
 
@@ -53,10 +55,6 @@ constexpr uint64_t kJoinerRounds = 3;
 
 bool IsInFirstRounds(const StepTracker& tracker) {
   return tracker.rounds_since_join() <= kJoinerRounds;
-}
-
-uint64_t DivideUp(uint64_t dividend, uint64_t divisor) {
-  return (dividend + divisor - 1) / divisor;
 }
 
 }  // namespace

@@ -7,6 +7,7 @@
 #include <queue>
 #include <utility>
 
+#include "client/src/base/divide_up.h"
 #include "proto/invariant.h"
 
 namespace weightmesh::client {
@@ -15,8 +16,6 @@ namespace {
 // Owed batches enlarge a step by at most this part, unless the training ends too soon for that. In
 // one huge step they would count for little.
 constexpr uint64_t kOwedParts = 4;
-
-uint64_t DivideUp(uint64_t count, uint64_t parts) { return (count + parts - 1) / parts; }
 
 // Returns each machine's passes for `batches` in all. The next pass always goes to the member that
 // would finish it first. If that has more ranks than batches are left, they wait for the next step,
