@@ -51,7 +51,7 @@ class Matrix {
     AddScaled(2, update, sum);
     ClippedMean mean;
     mean.values = step;
-    mean.training = {.values = sum, .rms = kNoise * Rms(sum), .steps = 2, .replicas = 2};
+    mean.training = {.values = sum, .rms = kNoise * Rms(sum), .steps = 2, .replicas = 2, .mass = 2};
     mean.replica_share = 0.5;
     Scratch scratch;
     AddAdaptiveMomentum({shape_, weights_, momentum_, signs_, peak_}, kMemorySteps, &mean, step,
