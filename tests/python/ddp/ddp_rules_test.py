@@ -16,7 +16,7 @@ import unittest
 
 import meshes  # noqa: F401
 from weightmesh.ddp import keys
-from weightmesh.ddp.access_patterns import Access, AccessPatterns, TimeBudget
+from weightmesh.ddp.access_patterns import AccessPatterns
 from weightmesh.ddp.agent_client import AgentClient
 from weightmesh.ddp.daemon_client import Op, Reply, Request
 from weightmesh.ddp.keys import Key
@@ -174,10 +174,10 @@ class Votes(unittest.TestCase):
 
 
 class Patterns(unittest.TestCase):
-    def averaged(self, access, updates, saves=()):
+    def averaged(self, updates, saves=()):
         patterns, found = AccessPatterns(), []
         for update in updates:
-            if not patterns.recurs(access, "a.py:1", update):
+            if not patterns.recurs("a.py:1", update):
                 found.append(update)
             if update in saves:
                 patterns.on_save(update)
@@ -186,51 +186,29 @@ class Patterns(unittest.TestCase):
     def test_a_hint_that_recurs_at_any_rhythm_is_free(self):
         # A hint recurs from its third time on, if its gaps are at most 16 updates.
         for updates in range(99), range(0, 999, 16), [1, 2, 5, 6, 9, 15, 40, 41, 44, 44, 70]:
-            self.assertEqual(self.averaged(Access.HINT, updates), list(updates[:2]))
+            self.assertEqual(self.averaged(updates), list(updates[:2]))
 
-    def test_other_accesses_keep_their_average(self):
-        for access, updates in (
-            (Access.HINT, [17, 34, 51, 68, 69]),
-            (Access.EVALUATION, [2, 4, 6, 8, 9]),
-            (Access.EVALUATION, [5, 5, 5, 5]),
-        ):
-            self.assertEqual(self.averaged(access, updates), updates)
+    def test_other_hints_keep_their_average(self):
+        for updates in [17, 34, 51, 68, 69], [5, 5, 5, 5]:
+            self.assertEqual(self.averaged(updates), updates)
 
     def test_only_a_hint_that_always_leads_to_a_save_keeps_its_average(self):
         saves = [5, 10, 15, 20]
-        self.assertEqual(self.averaged(Access.HINT, saves, saves), saves)
-        self.assertEqual(self.averaged(Access.HINT, range(30), saves), [0, 1])
+        self.assertEqual(self.averaged(saves, saves), saves)
+        self.assertEqual(self.averaged(range(30), saves), [0, 1])
 
     def test_all_ranks_keep_a_gather_for_as_long_as_one_of_them_saves_it(self):
         ranks, averaged = [AccessPatterns(), AccessPatterns()], [[], []]
         for update in range(10, 200, 10):
             for patterns, found in zip(ranks, averaged):
-                if not patterns.recurs(Access.HINT, "a.py:1", update):
+                if not patterns.recurs("a.py:1", update):
                     found.append(update)
-            if any(each.expects_save(Access.HINT, "a.py:1") for each in ranks):
+            if any(each.expects_save("a.py:1") for each in ranks):
                 for each in ranks:
                     each.on_expected_save("a.py:1")
             if update <= 50:
                 ranks[0].on_save(update)
         self.assertEqual(averaged, [[10, 20, 30, 40, 50, 60, 70]] * 2)
-
-    def test_a_budget_that_recovers_within_a_step_waits_for_the_next(self):
-        budget = TimeBudget()
-        # The budget starts at 5 s, and 0.1 s is free. The debt of 0.9 s takes 9 s to refill.
-        budget.spend(began=0, ended=6)
-        self.assertFalse(budget.allows(step=7, now=14))
-        self.assertFalse(budget.allows(step=7, now=16))
-        self.assertTrue(budget.allows(step=8, now=16))
-
-    def test_averages_in_every_step_take_a_tenth_of_the_time_unless_they_are_cheap(self):
-        for seconds, wanted in (0.15, 1000), (10.1, 11):  # 100 s, and the first on credit
-            budget, now, count = TimeBudget(), 0, 0
-            for _ in range(1000):
-                now += 1
-                if budget.remaining(now) >= 0:
-                    budget.spend(now, now + seconds)
-                    now, count = now + seconds, count + 1
-            self.assertEqual(count, wanted)
 
 
 class SlowRanks(unittest.TestCase):

@@ -23,7 +23,7 @@ from .models import Models
 from .replica import Replica
 from .reports import Reports
 from .rescue import Rescue
-from .voter import TOO_EXPENSIVE, AverageRequest, Voter
+from .voter import RANKS_HAVE_GONE_ON, AverageRequest, Voter
 from .weight_sample import WeightSample
 
 _OTHER_THREAD = "it runs on another thread. Give that thread a copy of the state_dict"
@@ -59,32 +59,24 @@ class Averager:
         Returns the obstacle if an explicit access gets no average, and otherwise "". A hint is
         ignored if it recurs every few steps, or if the weights are perturbed.
         """
-        site = CallSite()
+        site, is_hint = CallSite(), access == Access.HINT
         # A line that recurs belongs to the training loop. After the last step it gets its average
         # anyway, because the final model may be read there.
-        recurs = self._patterns.recurs(access, site.frames, self.watch.updates)
-        recurs = recurs and not self._replica.config.is_at_last_step(self._passes)
-        if recurs and access == Access.HINT:
+        recurs = is_hint and self._patterns.recurs(site.frames, self.watch.updates)
+        if recurs and not self._replica.config.is_at_last_step(self._passes):
             return ""
         now = self.watch.sample()
-        if access == Access.HINT and self.watch.is_perturbed(now):
+        if is_hint and self.watch.is_perturbed(now):
             return ""
-        # Swapped weights cross the link unquantized, and often after an average of the live ones.
-        is_costly = access in (Access.HINT, Access.EVALUATION) and self.watch.may_be_swapped(now)
-        request = AverageRequest(
-            access,
-            site,
-            is_budgeted=recurs or is_costly,
-            expects_save=self._patterns.expects_save(access, site.frames),
-        )
+        request = AverageRequest(access, site, is_hint and self._patterns.expects_save(site.frames))
         obstacle = self._average_if_needed(request, now)
         # The script may have copied the weights for this save at a hint in the same step, so that
         # hint must keep getting its average.
-        if access == Access.SAVE and obstacle != TOO_EXPENSIVE:
+        if access == Access.SAVE:
             self._patterns.on_save(self.watch.updates)
         # If this step has had its average, a single rank may do with those weights what it likes,
         # as under torchrun. Only an obstacle that concerns all ranks is then worth a warning.
-        if access == Access.HINT or (self.has_averaged and not self.voter.concerns_all(obstacle)):
+        if is_hint or (self.has_averaged and not self.voter.concerns_all(obstacle)):
             return ""
         if obstacle:
             place = f"{access.value} at {site}" if site.frames else access.value
@@ -102,7 +94,7 @@ class Averager:
             self._reports.on_missed_average(f"{Access.SAVE.value} at {CallSite()}", _OTHER_THREAD)
 
     def average(self) -> None:
-        """Averages for this package's own saves and copies, whatever the cost."""
+        """Averages for this package's own saves and copies."""
         self._average_if_needed(AverageRequest(Access.SAVE, CallSite()), self.watch.sample())
 
     def on_jump(self) -> None:
@@ -111,7 +103,7 @@ class Averager:
         It holds a vote, after which the step barrier waits until all machines have reached this
         step. So the reset cannot reach a machine that has yet to save its model.
         """
-        recurs = self._patterns.recurs(Access.HINT, "a jump", self.watch.updates)
+        recurs = self._patterns.recurs("a jump", self.watch.updates)
         # Jumps that come every few steps get no average.
         self.voter.hold_vote(has_reset=self._replica.has_replaced_weights() and not recurs)
 
@@ -123,13 +115,14 @@ class Averager:
                 return ""
             if self.watch.has_undone_average(now):
                 self.backups.redo_average(now)
-                if self._agent.local_world_size == 1:
+                if (
+                    self._agent.local_world_size == 1
+                ):  # otherwise the other local ranks need it, too
                     return ""
-                request = request._replace(is_budgeted=False)  # the other local ranks need it, too
         if self._equalizer.has_averaged_swap(now):
             return ""
-        if obstacle := self.voter.known_obstacle(request):
-            return obstacle
+        if self.voter.has_had_final_average:
+            return RANKS_HAVE_GONE_ON
         situation = request.site.id, self._passes.step, now.digest
         if situation in self._refused:  # such as the next batch of an evaluation
             return self._refused[situation]

@@ -22,7 +22,7 @@ import time
 from typing import Callable, NamedTuple
 
 from . import module_sync
-from .access_patterns import Access, AccessPatterns, TimeBudget
+from .access_patterns import Access, AccessPatterns
 from .agent_client import AgentClient
 from .call_site import CallSite
 from .daemon_client import Op
@@ -43,10 +43,7 @@ from .votes import (
 
 # Reasons for which an access gets no average.
 STILL_DIFFERENT = "the machines' weights have different checksums after the average"
-TOO_EXPENSIVE = (
-    "the script needs so many averages that they would take over 10 % of the time. Evaluate, "
-    "swap weights or save less often"
-)
+_TOO_MANY = "the script has needed too many averages within one step"
 _RANKS_DO_NOT_COME = "the other ranks of this machine have not come. Let them wait in a barrier"
 RANKS_HAVE_GONE_ON = "other ranks have gone on or ended"
 
@@ -63,7 +60,6 @@ class AverageRequest(NamedTuple):
     # A hint, an evaluation, a save, a collective into parameters, or the END of the training.
     access: Access
     site: CallSite
-    is_budgeted: bool = False  # the average is optional, and counts against the TimeBudget
     expects_save: bool = False  # it is a hint, which a save has followed the last time
 
 
@@ -92,7 +88,6 @@ class Voter:
         self._patterns = patterns  # knows which hints recur every few steps
         self._agent, self._replica, self._equalizer = agent, replica, equalizer
         self._passes, self._reports, self._rescue = agent.passes, reports, rescue
-        self._budget = TimeBudget()  # limits the time that optional averages take
         self._outcome = _Outcome()  # `_take_part` sets it, also when it runs for an interrupt
         self._wants_buffers = False  # true only during `broadcast_buffers`
         self._is_requesting = False  # true while it takes part in the vote on its own request
@@ -114,13 +109,10 @@ class Voter:
         self.report_deal: Callable[[], str] = str
         self.on_deal_reports: Callable[[list[str]], None] = lambda reports: None
 
-    def known_obstacle(self, request: AverageRequest) -> str:
-        """Returns an obstacle that needs no vote to be found, or ""."""
-        if self._final_average_step == self._passes.step:
-            return RANKS_HAVE_GONE_ON
-        if request.is_budgeted and not self._budget.allows(self._passes.step, time.monotonic()):
-            return TOO_EXPENSIVE
-        return ""
+    @property
+    def has_had_final_average(self) -> bool:
+        """Whether some rank has left after this step's average, so that no other can follow."""
+        return self._final_average_step == self._passes.step
 
     def request_average(self, request: AverageRequest) -> str:
         """Repeats the request while its obstacle may pass. Returns the last obstacle, or "".
@@ -146,7 +138,7 @@ class Voter:
 
     def concerns_all(self, obstacle: str) -> bool:
         """Whether this obstacle to the last request has also kept the others from their average."""
-        if obstacle in (TOO_EXPENSIVE, AT_DIFFERENT_LINES, STILL_DIFFERENT):
+        if obstacle in (_TOO_MANY, AT_DIFFERENT_LINES, STILL_DIFFERENT):
             return True
         return obstacle != RANKS_HAVE_GONE_ON and self._all_refused_step == self._passes.step
 
@@ -178,7 +170,7 @@ class Voter:
         newest = self._newest_vote_keys.get(step)
         if newest is not None and newest >= key:
             if newest.attempt + 1 == ATTEMPTS_MAX:
-                return TOO_EXPENSIVE
+                return _TOO_MANY
             key = Key.of_vote(agent.collective_count, step, newest.attempt + 1)
         message = agent.make_request(Op.AVERAGE, key)
         # At the end the rank waits as long as the script's own timeout allows.
@@ -223,7 +215,6 @@ class Voter:
             obstacle=obstacle,
             site=request.site.id if request else None,
             is_final=request is not None and request.access == Access.END,
-            is_budgeted=request is not None and request.is_budgeted,
             is_averaged=self._equalizer.has_averaged,
             mesh_step=self._replica.steps,
             has_reset=self._reset_step == key.step,
@@ -322,8 +313,6 @@ class Voter:
             is_equal = self._equalizer.average_swapped_weights(key, votes)
         else:
             is_equal = self._average_live_weights(key, votes)
-        if any(each.is_budgeted for each in votes.values()):
-            self._budget.spend(began, time.monotonic())
         if request is not None:
             # Tells the user if the averages at this site take much time.
             place = f"{AVERAGE} at {request.site}"

@@ -137,7 +137,6 @@ class Vote(NamedTuple):
     obstacle: str = ""  # a reason for which its weights cannot be averaged at all
     site: int | None = None  # identifies the script's line; None if it does not need the average
     is_final: bool = False  # it leaves the run afterwards
-    is_budgeted: bool = False  # its request counts against the time limit for optional averages
     is_averaged: bool = False  # it has had an average at this step already
     checksum: int = 0  # of its parameters, if they may be swapped
     mesh_step: int = 0  # the step that its background syncs have reached
