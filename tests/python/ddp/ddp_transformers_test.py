@@ -1,12 +1,13 @@
-"""Tests that a killed machine rejoins a transformers Trainer under `weightmesh run --ddp`.
+"""Tests transformers' Trainer under `weightmesh run --ddp`: its token counts, and a rejoin.
 
-Two real launchers run the script, and rank 0 is killed and started again. After its return, no
-sample may be used twice in an epoch, and it must write the last checkpoint. ddp_frameworks_test.py
-has the related tests that do not run in CI.
+For the latter, rank 0 is killed and started again. After its return, no sample may be used twice in
+an epoch, and it must write the last checkpoint. ddp_frameworks_test.py has the related tests that
+do not run in CI.
 """
 
 import unittest
 
+from ddp.ddp_jobs import PLAIN
 from ddp.framework_jobs import EPOCH_STEPS, STEPS, FrameworkTest
 
 
@@ -18,6 +19,15 @@ class Transformers(FrameworkTest):
             self.assertEqual(len(set(of_epoch)), len(of_epoch))
         self.assertTrue((self.folder / f"disk0/out/checkpoint-{STEPS}/model.safetensors").exists())
         self.assertEqual(self.assert_equal_on([0, 1], "evaluated labels"), [4 + 8])
+
+    def test_each_token_counts_equally_if_the_loss_asks_for_that(self):
+        script = PLAIN.with_name("token_scripts.py")
+        self.assert_ends(self.ddp("--local=2", script, ACCELERATE_USE_CPU="true"), 0)
+        mixed, by_machine, uncounted, _ = self.assert_equal_on([0, 1], "short")
+        self.assertAlmostEqual(mixed, 1 / 16, delta=0.04)
+        self.assertAlmostEqual(by_machine, 1 / 16, delta=0.04)
+        self.assertAlmostEqual(uncounted, 1 / 2, delta=0.15)
+        self.assertEqual({round(each, 3) for each in self.notes(0, "logged")[0]}, {0.693})
 
 
 if __name__ == "__main__":

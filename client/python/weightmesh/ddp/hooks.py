@@ -53,6 +53,7 @@ def _install_all() -> None:
         resume_hooks,
         save_hooks,
         sharding_hooks,
+        token_counts,
     )
     from . import distributed_checkpoint as checkpoint
     from .hub import FOLDER_VARIABLE
@@ -66,8 +67,11 @@ def _install_all() -> None:
     after_import(internals.SAVE_STATE_DICT.module, functools.partial(checkpoint.install, rank))
     after_import(internals.LOAD_STATE_DICT.module, lambda _: checkpoint.install_in_loader(rank))
     after_import("safetensors.torch", functools.partial(save_hooks.install_in_safetensors, rank))
-    for hook in resume_hooks.install_in_transformers, deal_transformers.install, best_model.install:
-        after_import("transformers.trainer", functools.partial(hook, rank))
+    after_import(
+        "transformers.trainer", functools.partial(resume_hooks.install_in_transformers, rank)
+    )
+    for each in deal_transformers, best_model, token_counts:
+        after_import("transformers.trainer", functools.partial(each.install, rank))
     for package in "lightning.pytorch", "pytorch_lightning":
         after_import(
             f"{package}.trainer.trainer", functools.partial(resume_hooks.install_in_lightning, rank)

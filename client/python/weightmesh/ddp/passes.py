@@ -47,6 +47,7 @@ class Passes:
         self.starts = 0  # the steps that have begun, also those that never got a backward pass
         self.collective_step = 0  # the step of the last collective across machines
         self.step_seconds = 0.0  # the usual time of a step, without this package's own work
+        self.usual_tokens = 1.0  # in a pass, if the loss is weighted by them (token_counts.py)
         self.is_in_backward = False
         self.is_internal = False  # see `internal`
         self.is_uninterruptible = False  # see `uninterruptible`
@@ -110,7 +111,7 @@ class Passes:
 
     def on_new_model(self, model: int) -> None:
         """The script has wrapped a model, so its next forward pass begins a step."""
-        self._has_step_ended = True
+        self._has_step_ended, self.usual_tokens = True, 1.0
         self._trained_modes.pop(model, None)  # Python reuses the id of a deleted model
         self.open.clear()
 

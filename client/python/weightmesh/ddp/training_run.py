@@ -241,7 +241,8 @@ class TrainingRun:
         """Lets the Mesh catch up with the script's step, which may change the weights."""
         self._synced_step = self._passes.step
         watch, before = self.watch, self.watch.baseline
-        self.replica.set_samples(self._agent.local_world_size * self._dealing.weight)
+        batches = self._agent.local_world_size * self._dealing.weight
+        self.replica.set_samples(batches * self._passes.usual_tokens)
         try:
             self.replica.advance_to(self._passes.step)
         except (RuntimeError, TypeError, ValueError):  # for example, the model has new layers
