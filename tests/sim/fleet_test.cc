@@ -283,6 +283,35 @@ TEST(SimFleet, AJobThatDealsRestartsToGiveRank0ToTheNextMachine) {
   EXPECT_GT(replacement.position.first_barrier, 0) << "the restart does not wait for its copy";
 }
 
+TEST(SimFleet, ARestartDoesNotWaitForMachinesThatCanJoinLater) {
+  Fleet fleet(Dealt(0, 3), 3);
+  fleet.RunFor(absl::Seconds(5));
+  const uint64_t generation = fleet.on[1]->position.generation;
+  fleet.on[0]->Kill();
+  fleet.RunFor(absl::Seconds(4));
+  EXPECT_THAT(fleet.TrainingWorlds(), ElementsAre(3));
+  EXPECT_NE(fleet.on[1]->position.generation, generation);
+}
+
+TEST(SimFleet, WithLongStepsALateMachineIsIdleForAtMostThreeOfThem) {
+  for (const int delay : {0, 10, 20, 30}) {
+    Script script = Dealt(0, 3);
+    script.step_time = absl::Seconds(10);
+    script.gathers_every = 0;
+    Fleet fleet(script, 3);
+    fleet.RunFor(absl::Seconds(65));
+    fleet.on[2]->Kill();
+    fleet.RunFor(absl::Seconds(10 + delay));
+    ScriptedAgent& late = fleet.Add(2);
+    late.script.join_peeks = 12;
+    fleet.RunFor(absl::Seconds(14));
+    const uint64_t ready_at = fleet.on[0]->step;
+    fleet.RunFor(absl::Seconds(40));
+    EXPECT_THAT(fleet.on[0]->present, ElementsAre(0, 1, 2));
+    EXPECT_LE(late.position.first_barrier, ready_at + 3);
+  }
+}
+
 TEST(SimFleet, AWorldWithoutRank0GrantsNoRankToItsFirstLeaver) {
   Fleet fleet(Dealt(0, 4), 4);
   fleet.RunFor(absl::Seconds(5));

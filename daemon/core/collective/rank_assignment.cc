@@ -39,9 +39,11 @@ constexpr absl::Duration kFreeRankTimeout = absl::Seconds(40);
 // A candidate says what it waits for only after this time, by which it has heard of the others.
 constexpr absl::Duration kNoticeDelay = absl::Seconds(3);
 // How long a world waits that could still get better. The first one waits as long as torchrun's
-// last call. A restart only waits for a launcher to restart its script.
+// last call. A restart only waits for a launcher to restart its script, and not even for that if
+// the machine can join later.
 constexpr absl::Duration kLastCall = absl::Seconds(30);
 constexpr absl::Duration kLastCallOfRestart = absl::Seconds(5);
+constexpr absl::Duration kLastCallOfJoinable = absl::Seconds(1);
 
 }  // namespace
 
@@ -132,6 +134,7 @@ bool RankAssignment::MayStartWorld(const NextWorld& next, absl::Time now) const 
     const RemoteMember& other = each.second;
     return other.position().has_rank() && !other.status.has_left && !other.is_daemon_gone;
   });
+  if (next.is_joinable) return now >= last_change_at_ + kLastCallOfJoinable;
   return next.is_restart ? now >= last_change_at_ + kLastCallOfRestart
                          : now >= last_change_at_ + kLastCall && !job_may_train;
 }

@@ -85,7 +85,8 @@ NextWorld PlanNextWorld(const MemberStatus& own, const RemoteMembers& others) {
   const bool is_elastic = has_minimum || next.keeps_size;
   next.needed = std::max(next.needed, is_elastic && !has_minimum ? 1 : next.machines_min);
   // A new machine would make the others wait for its copy of the checkpoint, so it joins later.
-  const uint64_t wanted = in_joinable_loop != 0 ? std::max(in_joinable_loop, next.needed) : kNone;
+  next.is_joinable = in_joinable_loop != 0;
+  const uint64_t wanted = next.is_joinable ? std::max(in_joinable_loop, next.needed) : kNone;
   const uint64_t founders = std::min({next.present, machines_max, wanted});
   next.machines = next.keeps_size ? machines_max : founders;
   next.vacancies = next.machines - founders;

@@ -18,6 +18,7 @@ struct NextWorld {
   uint64_t machines = 0;      // its size
   bool keeps_size = false;    // that is the job's MAX, however many are there
   uint64_t vacancies = 0;
+  bool is_joinable = false;  // a machine that misses its start can join while the others train
   // How many more must come. Two that ask for the same rank of a fixed world count as one.
   uint64_t missing = 0;
   const MemberStatus* rank_0 = nullptr;  // null if all ask for other ranks

@@ -8,6 +8,12 @@
 #include <utility>
 
 namespace weightmesh::collective {
+namespace {
+
+// A late machine begins at least this far in the future, by which the others have heard of that.
+constexpr absl::Duration kJoinNotice = absl::Seconds(1);
+
+}  // namespace
 
 // How many steps this machine may be ahead of the slowest: kLeadSteps, plus those that it takes
 // while messages travel. After an average it is 0, because one machine may then evaluate for a long
@@ -16,6 +22,13 @@ uint64_t StepBarrier::Lead() const {
   if (is_strict_) return 0;
   const absl::Duration step = std::max(absl::Microseconds(step_us_), kJudgedStepMin);
   return kLeadSteps + 2 * sender_.delay() / step;
+}
+
+// How many steps beyond the others a late machine begins. It is idle until then, so long steps get
+// less than the whole lead. Their barriers are announced one by one meanwhile.
+uint64_t StepBarrier::JoinLead() const {
+  const absl::Duration step = std::max(absl::Microseconds(step_us_), kJudgedStepMin);
+  return std::min<uint64_t>(Lead(), 2 + (kJoinNotice + 2 * sender_.delay()) / step);
 }
 
 // Whether this machine must wait for `other` at its barrier. A machine with fewer batches in an
@@ -30,12 +43,15 @@ bool StepBarrier::MustWaitFor(const RemoteMember& other) const {
          std::ranges::none_of(other.status.waits, is_next_collective);
 }
 
-// Announces this machine's barrier at once if another waits for it, and otherwise every few steps.
+// Announces this machine's barrier at once if another waits for it or has yet to choose its first
+// one, and otherwise every few steps.
 void StepBarrier::AnnounceProgress() {
   const uint64_t barrier = own_.position.reached_barrier;
   const bool is_urgent = std::ranges::any_of(membership_.ranked(), [&](const auto& each) {
     const uint64_t awaited = each.second->status.awaited_barrier;
-    return reported_barrier_ < awaited && awaited <= barrier;
+    const bool is_late = each.second->position().first_barrier == kNone;
+    return (reported_barrier_ < awaited && awaited <= barrier) ||
+           (is_late && reported_barrier_ < barrier && JoinLead() < Lead());
   });
   if (!is_urgent && barrier < reported_barrier_ + kLeadSteps / 2) return;
   reported_barrier_ = barrier;
@@ -52,8 +68,8 @@ void StepBarrier::Pass() {
   is_strict_ = false;
 }
 
-// A late machine begins one lead beyond the furthest of the others, because their statuses may be
-// that old. It has not trained yet, so it takes their step time.
+// A late machine begins beyond the furthest of the others, because their statuses may be
+// old. It has not trained yet, so it takes their step time.
 void StepBarrier::StartAheadOfOthers() {
   MemberPosition& position = own_.position;
   for (const auto& [node_rank, other] : membership_.ranked()) {
@@ -62,7 +78,7 @@ void StepBarrier::StartAheadOfOthers() {
     step_us_ = std::max(step_us_, other->status.step_us);
   }
   is_strict_ = false;
-  position.reached_barrier += Lead();
+  position.reached_barrier += JoinLead();
   position.first_barrier = position.reached_barrier;
 }
 

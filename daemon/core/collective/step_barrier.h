@@ -43,6 +43,7 @@ class StepBarrier {
 
  private:
   uint64_t Lead() const;
+  uint64_t JoinLead() const;
 
   MemberStatus& own_;
   const RemoteMembers& membership_;
