@@ -81,10 +81,11 @@ Bytes weightmesh_dealer_state(DealerHandle* handle) noexcept {
   return handle->Return(Encode(handle->dealer.state()));
 }
 
-// Returns the hand of that step. With `takes`, the script begins the step.
-Bytes weightmesh_dealer_share(DealerHandle* handle, uint64_t step, bool takes, double* weight,
-                              bool* is_plain) noexcept {
-  const Dealer::Share& share = takes ? handle->dealer.Take(step) : handle->dealer.Peek(step);
+// Returns the hand of that step. With `takes`, the script begins the step at `busy_us`.
+Bytes weightmesh_dealer_share(DealerHandle* handle, uint64_t step, bool takes, uint64_t busy_us,
+                              double* weight, bool* is_plain) noexcept {
+  const Dealer::Share& share =
+      takes ? handle->dealer.Take(step, busy_us) : handle->dealer.Peek(step);
   *weight = share.weight;
   *is_plain = share.is_plain;
   return handle->Return(share.hand);

@@ -13,7 +13,7 @@ constexpr double kUnequalRatio = 1.25;
 constexpr uint64_t kPassUsMin = 10'000;
 // A new measurement replaces the table's speeds only if one differs by this factor.
 constexpr double kChangedRatio = 1.1;
-// The script reports the median time of this many steps (ddp/passes.py).
+// A machine's speed is the median of this many steps, as is its step time (ddp/passes.py).
 constexpr uint64_t kTimedSteps = 9;
 // The first steps of a machine include compilation and the start of its data loader.
 constexpr uint64_t kWarmUpSteps = 4;
@@ -122,10 +122,16 @@ const Dealer::Share& Dealer::Peek(uint64_t step) {
   return share;
 }
 
-const Dealer::Share& Dealer::Take(uint64_t step) {
+const Dealer::Share& Dealer::Take(uint64_t step, uint64_t busy_us) {
+  if (step == dealt_step_ && step > first_step_) {
+    const uint64_t passes = Peek(step - 1).hand.size() / shape_.ranks[node_rank_];
+    pass_times_us_.push_back((busy_us - std::min(busy_us, taken_at_us_)) / passes);
+    if (pass_times_us_.size() > kTimedSteps) pass_times_us_.pop_front();
+  }
+  if (step >= dealt_step_) taken_at_us_ = busy_us;
   dealt_step_ = std::max(dealt_step_, step + 1);
   while (progress_.step < dealt_step_) DealOn(progress_);
-  shares_.erase(shares_.begin(), shares_.lower_bound(step - std::min(step, kTimedSteps)));
+  shares_.erase(shares_.begin(), shares_.lower_bound(step));
   return Peek(step);
 }
 
@@ -157,14 +163,10 @@ Dealer::Report Dealer::MakeReport(View view) {
                 .guest_steps = is_new_ ? dealt_step_ - first_step_ : 0};
   if (view.empty()) return report;
   report.synced_step = std::max(averaged_step_, view[node_rank_].synced_step);
-  if (dealt_step_ > first_step_ + kWarmUpSteps) {
-    std::vector<uint64_t> passes;  // of the steps that were timed
-    for (const auto& [step, share] : shares_) {
-      if (step + 1 < dealt_step_) passes.push_back(share.hand.size() / shape_.ranks[node_rank_]);
-    }
-    std::ranges::sort(passes);
-    if (!passes.empty())
-      report.pass_us = view[node_rank_].step_us / passes[(passes.size() - 1) / 2];
+  if (pass_times_us_.size() >= kWarmUpSteps) {
+    std::vector<uint64_t> times(pass_times_us_.begin(), pass_times_us_.end());
+    std::ranges::sort(times);
+    report.pass_us = times[(times.size() - 1) / 2];
   }
   for (size_t node = 0; node < view.size(); ++node) {
     if (view[node].trains == 0)
@@ -209,12 +211,15 @@ bool Dealer::Apply(std::span<const Report> reports) {
   uint64_t version = 0;
   for (const Report& each : reports) version = std::max(version, each.version);
   if (reports.empty() || version != state_.version) return version <= state_.version;
-  // By node rank, the report of the machine's first rank. A machine that is not up to date is lost.
+  // By node rank, the report of the machine's first rank. A machine that has missed a vote is lost.
   std::map<uint64_t, Report> voters;
   uint64_t first_step = state_.periods.back().table.step, oldest_step = UINT64_MAX;
   for (const Report& each : reports) {
-    if (each.version != version) continue;
-    voters.try_emplace(each.node_rank, each);
+    // A member has missed none. It has made an older report if another vote has overtaken this one.
+    const bool is_old = each.version != version;
+    if (is_old && !IsMember(state_.periods.back().table.machines[each.node_rank])) continue;
+    Report& report = voters.try_emplace(each.node_rank, each).first->second;
+    if (is_old) report.is_new = 0;
     first_step = std::max(first_step, each.dealt_step);
     oldest_step = std::min(oldest_step, each.dealt_step - std::min<uint64_t>(each.dealt_step, 1));
   }

@@ -17,6 +17,7 @@
 #pragma once
 
 #include <cstdint>
+#include <deque>
 #include <map>
 #include <span>
 #include <vector>
@@ -85,7 +86,8 @@ class Dealer {
   // The share of a present or future step. Only a vote changes it, and only from dealt_step() on.
   const Share& Peek(uint64_t step);
   // The same for the step that the script begins, which no vote changes any more.
-  const Share& Take(uint64_t step);
+  // `busy_us` is a clock that runs only while the script works, from which the speed is measured.
+  const Share& Take(uint64_t step, uint64_t busy_us);
   uint64_t dealt_step() const { return dealt_step_; }
   // An average has put all steps that this machine has taken into the shared model.
   void OnAverage() { averaged_step_ = dealt_step_; }
@@ -127,10 +129,12 @@ class Dealer {
   bool is_new_;
   uint64_t dealt_step_ = first_step_;
   uint64_t averaged_step_ = 0;
+  uint64_t taken_at_us_ = 0;            // `busy_us` of the last Take
+  std::deque<uint64_t> pass_times_us_;  // one for each of the recent steps
 
   // These only save work. `cursor_` is at the first step that is not in `shares_`.
   Table cursor_;
-  std::map<uint64_t, Share> shares_;  // the recent and the coming ones, by step
+  std::map<uint64_t, Share> shares_;  // the present and the coming ones, by step
   Table progress_;
 };
 

@@ -40,7 +40,8 @@ class Job {
   // Takes one step on that machine, and holds the votes that it wants.
   void Step(uint32_t node) {
     Machine& machine = machines.at(node);
-    const Hand hand = machine.hands[machine.step] = machine.dealer.Take(machine.step).hand;
+    const Hand hand = machine.hands[machine.step] =
+        machine.dealer.Take(machine.step, machine.busy_us).hand;
     ASSERT_TRUE(!hand.empty() && hand.size() % shape.ranks[node] == 0);
     std::vector<uint64_t> times;
     for (auto each = machine.hands.rbegin(); each != machine.hands.rend() && times.size() < 9;
@@ -100,7 +101,7 @@ class Job {
     Vote();
     if (machines.begin()->second.dealer.progress().owed.empty()) return false;
     for (auto& [node, machine] : machines) {
-      machine.hands[machine.step] = machine.dealer.Take(machine.step).hand;
+      machine.hands[machine.step] = machine.dealer.Take(machine.step, machine.busy_us).hand;
       ++machine.step;
     }
     return true;
@@ -225,6 +226,29 @@ TEST(Dealer, AMachineThatHasMissedAVoteIsToldSo) {
   EXPECT_FALSE(absent.Apply(reports));
   EXPECT_TRUE(other.Apply(reports));
   EXPECT_EQ(other.Peek(5).hand.size(), 2);
+}
+
+TEST(Dealer, AVoteThatAnotherHasOvertakenKeepsAllItsVoters) {
+  Job job({.ranks = {1, 1, 1}, .passes = 2, .epoch_batches = 100, .steps = 30}, {0, 1, 2});
+  job.RunUntil(5);
+  std::vector reports = {job.machines.at(1).dealer.MakeReport(job.view),
+                         job.machines.at(2).dealer.MakeReport(job.view)};
+  job.Vote();
+  reports.push_back(job.machines.at(0).dealer.MakeReport(job.view));
+  for (auto& [node, machine] : job.machines) ASSERT_TRUE(machine.dealer.Apply(reports));
+  job.RunUntil(7);
+  EXPECT_THAT(job.PassesAt(6), ElementsAre(2, 2, 2));
+  EXPECT_THAT(job.Finish(), Each(1));
+}
+
+TEST(Dealer, ASpeedIsRightAlthoughThePassesHaveJustChanged) {
+  Job job({.ranks = {1, 1, 1, 1}, .passes = 2, .epoch_batches = 100, .steps = 40}, {0, 1, 2, 3});
+  job.RunUntil(10);
+  for (const uint32_t node : {1, 2, 3}) job.Lose(node);
+  for (uint64_t step = 11; step < 25; ++step) {
+    job.RunUntil(step);
+    EXPECT_EQ(job.machines.at(0).dealer.MakeReport(job.view).pass_us, 100'000) << step;
+  }
 }
 
 TEST(Dealer, DamagedBytesAreRefused) {

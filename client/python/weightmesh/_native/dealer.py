@@ -51,7 +51,10 @@ _FUNCTIONS: dict[str, tuple[Any, list[Any]]] = {
     "join": (c_void_p, [_Given, c_uint64, c_uint64, _Given]),
     "free": (None, [c_void_p]),
     "state": (_Returned, [c_void_p]),
-    "share": (_Returned, [c_void_p, c_uint64, c_bool, POINTER(c_double), POINTER(c_bool)]),
+    "share": (
+        _Returned,
+        [c_void_p, c_uint64, c_bool, c_uint64, POINTER(c_double), POINTER(c_bool)],
+    ),
     "on_average": (None, [c_void_p]),
     "look": (c_bool, [c_void_p, _Given]),
     "report": (_Returned, [c_void_p]),
@@ -106,10 +109,10 @@ class Dealer:
     def state(self) -> bytes:
         return bytes(_call("state", self._handle))
 
-    def share(self, step: int, takes: bool) -> Share:
-        """If the script `takes` it, no vote changes it any more."""
-        weight, is_plain = c_double(), c_bool()
-        hand = _unpack(_call("share", self._handle, step, takes, weight, is_plain))
+    def share(self, step: int, takes: bool, busy_seconds: float = 0) -> Share:
+        """If the script `takes` it, no vote changes it any more, and its speed is measured."""
+        weight, is_plain, busy_us = c_double(), c_bool(), int(1e6 * busy_seconds)
+        hand = _unpack(_call("share", self._handle, step, takes, busy_us, weight, is_plain))
         return Share(hand, weight.value, is_plain.value)
 
     def on_average(self) -> None:

@@ -168,7 +168,7 @@ class Dealing:
         if 0 < shape.steps <= step:
             self.give_up("it trains for more steps than it has announced")
             return None
-        share = self._dealer.share(step, takes=True)
+        share = self._dealer.share(step, True, self._agent.passes.busy_seconds())
         self._step, self._is_plain, self.weight = step, share.is_plain, share.weight
         if epoch != step // shape.epoch_steps:
             self.give_up("it has ended an epoch early")
@@ -188,7 +188,8 @@ class Dealing:
                 return
             self._step, self._is_plain = self._step + 1, False
             self._agent.passes.prolong_step()
-            yield self._turn(dealer.share(self._step, takes=True), self._step)
+            share = dealer.share(self._step, True, self._agent.passes.busy_seconds())
+            yield self._turn(share, self._step)
 
     def _turn(self, share: Share, step: int) -> Turn:
         assert self._dealer is not None and self._offer is not None

@@ -90,6 +90,10 @@ class Passes:
         finally:
             self.is_uninterruptible = before
 
+    def busy_seconds(self) -> float:
+        """A clock that stands still during this package's own work."""
+        return time.monotonic() - self._internal_seconds
+
     def is_evaluation(self, model: int, is_training: bool) -> bool:
         """Whether a forward pass with gradients is an evaluation.
 
@@ -120,7 +124,7 @@ class Passes:
         self._has_step_ended, self._backwards = False, 0
         self.starts += 1
         self.open.clear()
-        now = time.monotonic() - self._internal_seconds
+        now = self.busy_seconds()
         if self._timed_from is not None:
             self._times.append(now - self._timed_from)
             self.step_seconds = max(statistics.median_low(self._times), 0)
