@@ -17,7 +17,7 @@ weightmesh_python_tests(
   ALL chaos_accuracy libtorch
   NEEDS module:numpy module:torch)
 weightmesh_python_tests(CI check ddp_commands ddp_differential ddp_lost_machine ddp_master_copies ddp_privacy
-     ddp_undone_syncs
+     ddp_reads ddp_undone_syncs
   LONG ddp_unusual ALL ddp_differential_sweep NEEDS module:numpy module:torch)
 weightmesh_python_tests(LONG notebook NEEDS module:numpy module:ipykernel)
 weightmesh_python_tests(CI bucket NEEDS module:numpy module:s3fs module:moto)

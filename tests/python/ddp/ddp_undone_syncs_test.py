@@ -1,10 +1,11 @@
 """Which scripts `--ddp` takes for ones that overwrite every sync. The syncs are simulated."""
 
+import itertools
 import unittest
 
 import meshes  # noqa: F401
 import torch
-from weightmesh.ddp.undone_syncs import UndoneSyncs
+from weightmesh.ddp.undone_syncs import UndoneSyncs, keep_machines_apart
 from weightmesh.ddp.weight_sample import WeightSampler
 
 STEPS = 700
@@ -17,30 +18,34 @@ class Machine:
         self.update, self.target, self.noise = update, target, noise
         self.weights, self.copy = start.clone(), start.clone()
         self.sampler = WeightSampler(list(self.weights))
-        self.evidence, self.was_suspected = UndoneSyncs(), False
+        self.evidence, self.was_suspected, self.is_refused = UndoneSyncs(), False, False
 
     def step(self, step, synced, may_have_undone):
         before = self.sampler.take()
         if synced is not None:
             self.weights.copy_(synced)
         self.evidence.on_sync(before, self.sampler.take(), may_have_undone)
-        self.was_suspected |= self.evidence.is_suspected
         target = self.target + self.noise * torch.randn_like(self.target)
         self.update(self, self.weights - target, step)
 
 
-def train(update, interval, spread, noise=1.0, dtype=torch.float32, may_have_undone=True):
-    """Returns two machines, as soon as one is certain. `spread` lies between their targets."""
+def train(update, interval, spread, noise=1.0, dtype=torch.float32, may_have_undone=True, error=0):
+    """Returns two machines, as soon as they are refused. `spread` lies between their targets."""
     torch.manual_seed(0)
     start = torch.randn(8, 32)
     targets = torch.randn(8, 32) + spread * torch.randn(2, 8, 32)
     machines = [Machine(update, start.to(dtype), target, noise) for target in targets]
     for step in range(STEPS):
         is_due = step % interval == 0 and step > 2
-        mean = sum(each.weights for each in machines) / 2 if is_due else None
+        mean = sum(each.weights for each in machines) / 2 + error if is_due else None
         for each in machines:
             each.step(step, mean, may_have_undone)
-        if any(each.evidence.is_certain for each in machines):
+        # A vote may come at any step, as for an evaluation.
+        is_certain = keep_machines_apart(each.evidence.report() for each in machines)
+        for each in machines:
+            each.was_suspected |= is_certain
+            each.is_refused = each.evidence.wants_vote() and is_certain
+        if any(each.is_refused for each in machines):
             break
     return machines
 
@@ -48,6 +53,23 @@ def train(update, interval, spread, noise=1.0, dtype=torch.float32, may_have_und
 def overwrites(machine, gradient, step):
     machine.copy = machine.copy.float() - 0.01 * gradient
     machine.weights.copy_(machine.copy)
+
+
+def overwrites_one_tensor(machine, gradient, step):
+    descends(machine, gradient, step)
+    machine.weights[3] = machine.copy[3].sub_(0.01 * gradient[3])
+
+
+def overwrites_a_table(machine, gradient, step):
+    """Each machine has other rows, which soon converge."""
+    is_own = machine.target[3] > 0
+    machine.weights[3] = machine.copy[3].sub_(0.1 * is_own * (machine.copy - machine.target)[3])
+
+
+def restores_frozen_rows(machine, gradient, step):
+    """As in textual inversion."""
+    descends(machine, gradient, step)
+    machine.weights[:, 4:] = machine.copy[:, 4:]
 
 
 def descends(machine, gradient, step, rate=0.01):
@@ -79,13 +101,17 @@ def skips_some_steps(machine, gradient, step):
 
 
 class Evidence(unittest.TestCase):
-    def test_copies_are_found_and_no_machine_is_left_without_a_suspicion(self):
-        for dtype in torch.float32, torch.bfloat16:
-            for interval in 2, 5, 20:
-                with self.subTest(dtype=dtype, interval=interval):
-                    machines = train(overwrites, interval, spread=2, dtype=dtype)
-                    self.assertTrue(any(each.evidence.is_certain for each in machines))
-                    self.assertTrue(all(each.evidence.is_suspected for each in machines))
+    def test_copies_of_all_weights_or_of_one_tensor_are_found(self):
+        for update in overwrites, overwrites_one_tensor, overwrites_a_table:
+            for dtype, interval in itertools.product((torch.float32, torch.bfloat16), (2, 5, 20)):
+                with self.subTest(update.__name__, dtype=dtype, interval=interval):
+                    machines = train(update, interval, spread=2, dtype=dtype)
+                    self.assertTrue(any(each.is_refused for each in machines))
+
+    def test_elements_that_all_machines_hold_at_one_value_cost_only_a_few_votes(self):
+        machines = train(restores_frozen_rows, interval=2, spread=2, error=0.01)
+        self.assertTrue(all(each.evidence.report() for each in machines))
+        self.assertFalse(any(each.was_suspected or each.evidence.wants_vote() for each in machines))
 
     def test_other_edits_are_never_suspected(self):
         for update in descends, clamps, prunes, looks_ahead, skips_some_steps:

@@ -95,6 +95,7 @@ class Unusual(DdpTest):
 
     def test_a_script_that_undoes_every_sync_is_stopped_on_all_ranks_and_its_model_is_saved(self):
         places = {"by_hand": 2, "beside_an_idle_optimizer": 1, "within_an_optimizer": 1}
+        places["of_one_tensor"] = 1
         for place, ranks in places.items():
             with self.subTest(place):
                 options = "--local=2", f"--nproc-per-node={ranks}"

@@ -8,10 +8,8 @@ appends a line of JSON for the test to read, and `has_flag` checks for a file th
 The machines' weights differ between background syncs. An *average* makes them equal, and one rank
 alone can trigger it. The triggers are:
 - `eval()`, a `torch.save` of the weights, and `destroy_process_group()`.
-- `state_dict()`, a deep copy, a barrier, and a forward pass under `no_grad`, unless that line runs
-  every few steps.
-
-Reading `parameters()`, as Learner.digest does, triggers nothing.
+- `state_dict()`, a deep copy, a barrier, a read of a parameter's values, and a forward pass under
+  `no_grad`, unless that line runs every few steps.
 """
 
 import copy
@@ -38,8 +36,13 @@ def has_flag(word):
     return os.path.exists(f"{os.environ['NOTES']}/{word}")
 
 
+def unseen(parameter):
+    """Its values, by a way that no hook sees. So this read causes no average."""
+    return torch.Tensor.detach(parameter)
+
+
 def digest(tensors):
-    return sum(float(each.detach().cpu().double().square().sum()) for each in tensors)
+    return sum(float(unseen(each).cpu().double().square().sum()) for each in tensors)
 
 
 def new_net(ranks):

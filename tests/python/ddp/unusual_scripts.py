@@ -13,7 +13,7 @@ import threading
 import time
 
 import torch
-from plain_scripts import RANK, SIZE, Learner, digest, note
+from plain_scripts import RANK, SIZE, Learner, digest, note, unseen
 from torch import distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
@@ -87,7 +87,7 @@ def evaluates_while_rank_0_lags():
         model(torch.randn(8) + RANK).square().sum().backward()
         optimizer.step()
     for weight, old in zip(net.parameters(), slow):
-        weight.data.lerp_(old, 0.5)
+        unseen(weight).lerp_(old, 0.5)
     open("pulled", "w").close()
     net.eval()
     note("evaluated", digest(net.state_dict().values()))
@@ -181,7 +181,7 @@ def restores_a_part_of_an_old_backup():
     net.other = Counter()
     net.register_forward_hook(lambda module, inputs, loss: loss + module.other(*inputs))
     model = trained_counter(net)
-    backup = net.weight.detach().clone()
+    backup = unseen(net.weight).clone()
     model.eval()
     net.weight.data.copy_(backup)
     model.train()(RANK).backward()
@@ -197,7 +197,7 @@ def edits_an_old_backup():
         model, sgd = DistributedDataParallel(net), torch.optim.SGD(net.parameters(), 0.1)
         model(torch.full([32], 3.0**RANK)).backward()
         sgd.step()
-        backup = net.weight.detach().clone()
+        backup = unseen(net.weight).clone()
         averaged = model.eval().module.weight.detach().clone()
         assert not torch.equal(backup, averaged)
         net.weight.data.copy_(edit(backup))
@@ -268,7 +268,7 @@ def saves_swaps_in_turn():
 def saves_an_early_copy():
     """The copy precedes the save's average, which must cause a warning."""
     model = trained_counter()
-    torch.save([each.detach().clone() for each in model.parameters()], f"copy{RANK}.pt")
+    torch.save([unseen(each).clone() for each in model.parameters()], f"copy{RANK}.pt")
 
 
 def saves_on_a_thread():
@@ -324,6 +324,14 @@ def overwrite(parameters, copies):
 
 def updates_copies_by_hand():
     trains_hidden_copies(lambda parameters, copies: lambda: overwrite(parameters, copies))
+
+
+def updates_copies_of_one_tensor():
+    def new_update(parameters, copies):
+        optimizer = torch.optim.SGD(parameters[1:], 0.01)
+        return lambda: (optimizer.step(), overwrite(parameters[:1], copies[:1]))
+
+    trains_hidden_copies(new_update)
 
 
 def updates_copies_beside_an_idle_optimizer():

@@ -5,8 +5,9 @@ between background syncs. So `eval()`, `state_dict()` and the like are reported 
 object with this process's state. It may then average the weights of all machines first.
 
 An access is reported as Access.EVALUATION, which needs that average, or as Access.HINT, which may
-need it: the Rank ignores a hint that recurs every few steps. In each hook, `inner` is the method
-that the hook replaces.
+need it: the Rank ignores a hint that recurs every few steps. Other modules are noted too, because
+they may be *followers* of the model, such as its moving average. In each hook, `inner` is the
+method that the hook replaces.
 """
 
 from __future__ import annotations
@@ -30,6 +31,33 @@ def install(rank: Rank) -> None:
     on_access = untraced(rank.on_access)  # torch.compile must not trace it
     is_nested = False  # an outer call of a hooked method is still running
 
+    @untraced
+    def note(module: Module) -> None:
+        if not rank.passes.is_internal:
+            rank.followers.note(module, rank.passes.step)
+
+    @untraced
+    def on_other_evaluation(module: Module) -> None:
+        rank.on_follower_access(Access.EVALUATION, lambda: rank.followers.of(module))
+
+    def before_follower_call(module: Module, inputs: object) -> None:
+        if not is_compiling():
+            on_other_evaluation(module)
+
+    rank.followers.on_found = lambda module: _register_private_hook(module, before_follower_call)
+
+    @around(Module, "__setstate__")  # copy.deepcopy calls it on each new module
+    def restore(inner: Function, module: Module, state: object) -> None:
+        inner(module, state)
+        note(module)
+
+    @around(Module, "load_state_dict")
+    def load(inner: Function, module: Module, /, *rest: object, **named: object) -> object:
+        result = inner(module, *rest, **named)
+        note(module)
+        rank.followers.on_load(module, rank.passes.step)
+        return result
+
     def report_and_call(
         access: Access, inner: Function, module: Module, /, *arguments: object, **named: object
     ) -> object:
@@ -38,7 +66,14 @@ def install(rank: Rank) -> None:
         These methods recurse into submodules, and only the outermost call is reported.
         """
         nonlocal is_nested
-        if is_compiling() or is_nested or id(module) not in rank.models.module_ids:
+        if is_compiling():
+            return inner(module, *arguments, **named)
+        if id(module) not in rank.models.module_ids:
+            note(module)
+            if access == Access.EVALUATION:
+                on_other_evaluation(module)
+            return inner(module, *arguments, **named)
+        if is_nested:
             return inner(module, *arguments, **named)
         is_nested = True
         try:
@@ -75,8 +110,7 @@ def watch_calls(wrapper: DistributedDataParallel, rank: Rank) -> None:
             on_access(Access.HINT if module.training else Access.EVALUATION)
 
     for module in wrapped_modules(wrapper):
-        if "ScriptModule" not in type(module).__name__:  # TorchScript takes no Python hooks
-            _register_private_hook(module, before_call)
+        _register_private_hook(module, before_call)
 
 
 def _register_private_hook(module: Module, hook: Function) -> None:
@@ -84,6 +118,8 @@ def _register_private_hook(module: Module, hook: Function) -> None:
 
     Otherwise a saved model could only be loaded where this package is installed.
     """
+    if "ScriptModule" in type(module).__name__:  # TorchScript takes no Python hooks
+        return
     hooks = module._forward_pre_hooks
 
     def reduce_to_others(protocol: int) -> tuple[object, ...]:

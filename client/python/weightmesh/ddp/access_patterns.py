@@ -49,10 +49,12 @@ class _History:
 class AccessPatterns:
     """Recognizes the lines that a script runs so often that they belong to its training loop.
 
-    In each method, `site` identifies the script's line.
+    In each method, `site` identifies the script's line. `near_updates` is the longest gap between
+    two accesses that counts as a repeat.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, near_updates: int = _NEAR_UPDATES) -> None:
+        self._near_updates = near_updates
         self._histories: dict[Hashable, _History] = {}
 
     def recurs(self, site: Hashable, update: int) -> bool:
@@ -65,10 +67,10 @@ class AccessPatterns:
         if gap > 0:
             history.previous_update = history.last_update
         history.last_update = update
-        if 0 < gap <= _NEAR_UPDATES:
+        if 0 < gap <= self._near_updates:
             history.repeats = min(history.repeats + 1, _REPEATS_MAX)
         elif gap > 0:
-            history.repeats >>= gap // _NEAR_UPDATES  # the longer the gap, the more is forgotten
+            history.repeats >>= gap // self._near_updates  # a longer gap forgets more
         return history.repeats >= _REPEATS_MIN
 
     def on_save(self, since_update: int) -> None:

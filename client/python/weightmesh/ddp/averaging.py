@@ -19,6 +19,7 @@ from .access_patterns import Access, AccessPatterns
 from .agent_client import AgentClient
 from .call_site import CallSite
 from .equalizer import Equalizer
+from .followers import Follower, Followers
 from .models import Models
 from .replica import Replica
 from .reports import Reports
@@ -27,6 +28,8 @@ from .voter import RANKS_HAVE_GONE_ON, AverageRequest, Voter
 from .weight_sample import WeightSample
 
 _OTHER_THREAD = "it runs on another thread. Give that thread a copy of the state_dict"
+# A follower that a line runs at least so often is a teacher or a target network of the training.
+_TEACHER_UPDATES = 4
 
 
 class Averager:
@@ -36,13 +39,21 @@ class Averager:
     """
 
     def __init__(
-        self, agent: AgentClient, models: Models, replica: Replica, reports: Reports, rescue: Rescue
+        self,
+        agent: AgentClient,
+        models: Models,
+        followers: Followers,
+        replica: Replica,
+        reports: Reports,
+        rescue: Rescue,
     ) -> None:
         self._agent, self._replica, self._reports = agent, replica, reports
         self._passes = agent.passes  # counts the script's steps
-        self._equalizer = Equalizer(agent, models, replica)
+        self._equalizer = Equalizer(agent, models, followers, replica)
         self.watch, self.backups = self._equalizer.watch, self._equalizer.backups
         self._patterns = AccessPatterns()  # recognizes lines that run every few steps
+        self._follower_patterns = AccessPatterns(_TEACHER_UPDATES)
+        self._examined_steps: dict[str, int] = {}  # by follower: when a request was last considered
         self.voter = Voter(agent, replica, self._equalizer, reports, rescue, self._patterns)
         self._first_step = self._passes.step
         # The obstacle of the last refused request, by its site, step and digest of the weights.
@@ -82,6 +93,24 @@ class Averager:
             place = f"{access.value} at {site}" if site.frames else access.value
             self._reports.on_missed_average(place, obstacle)
         return obstacle
+
+    def on_follower_access(self, access: Access, followers: list[Follower]) -> None:
+        """Averages these modules, which follow the model, if they have changed."""
+        step, updates = self._passes.step, self.watch.updates
+        if access == Access.EVALUATION:
+            recurs = self._follower_patterns.recurs(CallSite().frames, updates)
+            is_in_step = self._passes.awaits_update or self._passes.has_open_graph()
+            # In the first updates a teacher cannot be recognized, and it has hardly moved.
+            is_teacher = recurs or is_in_step or updates < _TEACHER_UPDATES
+            if is_teacher and not self._replica.config.is_at_last_step(self._passes):
+                return
+            # An evaluation has many batches.
+            followers = [each for each in followers if self._examined_steps.get(each.name) != step]
+            self._examined_steps.update({each.name: step for each in followers})
+        changed = self._equalizer.followers.changed() if followers else {}
+        names = [each.name for each in followers if each.name in changed]
+        if names and self._agent.nnodes > 1 and not self.voter.has_had_final_average:
+            self.voter.average_followers(names)
 
     def on_background_save(self, holds_live_weights: bool) -> None:
         """Notes a save on another thread, which cannot wait for an average.

@@ -24,6 +24,10 @@ _LIBRARY_MARKS = "-packages/", os.path.dirname(os.__file__), "<frozen "
 _DATACLASS_INIT = "<string>", "__init__"  # the file and function of a generated constructor
 
 
+def is_hidden(file: str) -> bool:
+    return file.startswith(_HIDDEN)
+
+
 class Frame(NamedTuple):
     file: str
     line: int
@@ -41,7 +45,7 @@ class CallSite:
         self.frames = tuple(
             Frame(frame.f_code.co_filename, line, frame.f_code.co_name)
             for frame, line in traceback.walk_stack(sys._getframe())
-            if not frame.f_code.co_filename.startswith(_HIDDEN)
+            if not is_hidden(frame.f_code.co_filename)
             and (frame.f_code.co_filename, frame.f_code.co_name) != _DATACLASS_INIT
         )
 

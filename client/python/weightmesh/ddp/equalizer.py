@@ -4,7 +4,8 @@ Under `weightmesh run --ddp` the machines have different weights between the bac
 `replica`, their Mesh. There are two ways to average them:
 
 - The *live* weights, which are being trained, go through the Mesh.
-- Weights that the script has *swapped* in for a moment, such as an EMA, bypass it.
+- Weights that the script has *swapped* in for a moment, such as an EMA, bypass it. So does a
+  *follower*, a second module that holds such weights.
 
 Afterwards the ranks compare checksums. `votes` has the state of each rank that takes part, and
 `key` identifies that vote. A fast machine may already be beyond `key.step`.
@@ -15,11 +16,15 @@ from __future__ import annotations
 import contextlib
 import json
 
+import torch
+
 from .._native.transfer import TransferError
+from .._state.encoding import is_plain_tensor
 from .._state.values import local_part
 from . import module_sync
 from .agent_client import AgentClient
 from .backups import Backups
+from .followers import Follower, Followers
 from .keys import Key
 from .models import Models
 from .replica import Replica
@@ -31,8 +36,11 @@ from .weight_watch import WeightWatch
 class Equalizer:
     """All ranks call the methods that take a `key` together. `agent` reaches the other ranks."""
 
-    def __init__(self, agent: AgentClient, models: Models, replica: Replica) -> None:
+    def __init__(
+        self, agent: AgentClient, models: Models, followers: Followers, replica: Replica
+    ) -> None:
         self._agent, self._models, self._replica = agent, models, replica
+        self.followers = followers
         self._passes = agent.passes  # counts the script's steps
         # Under FSDP2 each local rank holds another shard, so only like shards are compared.
         self.shards = agent.local_world_size if replica.is_sharded else 1
@@ -73,7 +81,7 @@ class Equalizer:
             # The step of a late machine's weights may have had its average already.
             self._replica.advance_to(mesh_step + 1 - self._replica.config.step_offset)
         self._replica.average()
-        is_equal = self._verify(key, self._models.broadcast_buffers())
+        is_equal = self._verify(key, self._models.broadcast_buffers(), self.watch.parameters)
         self.watch.after_average(key.step)
         self.averaged_step = step if is_equal and key.step == step else -1
         self.averaged_ranks = len(votes)
@@ -93,18 +101,52 @@ class Equalizer:
             module_sync.average_across_nodes(named, agent, nodes, key, self._replica.is_sharded)
             self._replica.broadcast_within_machine(parameters)
         buffers = {**self._models.broadcast_buffers(), **self._models.statistics()}
-        if is_equal := self._verify(key, buffers):
+        if is_equal := self._verify(key, buffers, parameters):
             self._averaged_swap = key.step, self.watch.sample().digest
         return is_equal
 
+    def average_followers(self, key: Key, votes: dict[int, Vote]) -> None:
+        """Averages the followers that some rank wants, and that all have changed."""
+        # After a swap, a follower may hold the live weights.
+        if any(each.obstacle or each.may_be_swapped for each in votes.values()):
+            return
+        own = {each.name: each for each in self.followers.all()}
+        wanted = sorted({name for each in votes.values() for name in each.wanted_followers})
+        common = [own[x] for x in wanted if all(x in each.followers for each in votes.values())]
+        if different := [each for each in common if self._differs(each, votes)]:
+            self._average_modules(different, key, votes)
+        for each in common:
+            each.settle()
+
+    def _differs(self, follower: Follower, votes: dict[int, Vote]) -> bool:
+        checksums = {rank: each.followers[follower.name] for rank, each in votes.items()}
+        return any(len(set(each.values())) > 1 for each in by_shard(checksums, self.shards))
+
+    def _average_modules(self, followers: list[Follower], key: Key, votes: dict[int, Vote]) -> None:
+        agent, is_sharded = self._agent, self._replica.is_sharded
+        parameters = [local_part(x).detach() for each in followers for x in each.parameters()]
+        named = {str(k): each for k, each in enumerate(parameters) if each.numel()}
+        nodes = sorted(set(map(agent.layout.node_of, votes)))
+        # A late machine's follower lacks the earlier steps, so it must not enter a mean.
+        if any(each.is_late for each in votes.values()):
+            with contextlib.suppress(TransferError):  # a machine has died meanwhile
+                module_sync.copy_across_nodes(named, agent, len(nodes), key, is_sharded)
+        else:
+            module_sync.average_across_nodes(named, agent, nodes, key, is_sharded)
+        if not is_sharded:
+            self._replica.broadcast_within_machine(parameters)
+        buffers = [x.detach() for each in followers for x in each.buffers() if is_plain_tensor(x)]
+        self._verify(key, {str(k): each for k, each in enumerate(buffers)}, parameters)
+
     def broadcast_buffers(self, key: Key) -> None:
         """Gives all ranks the buffers of the lowest one, without an average."""
-        self._verify(key, self._models.broadcast_buffers())
+        self._verify(key, self._models.broadcast_buffers(), self.watch.parameters)
 
-    def _verify(self, vote_key: Key, buffers: module_sync.NamedTensors) -> bool:
-        """Returns whether all ranks have equal parameters. Makes their `buffers` equal."""
+    def _verify(
+        self, vote_key: Key, buffers: module_sync.NamedTensors, parameters: list[torch.Tensor]
+    ) -> bool:
+        """Returns whether all ranks have equal `parameters`. Makes their `buffers` equal."""
         agent, key = self._agent, vote_key.for_checksums()
-        parameters = self.watch.parameters
         own = module_sync.Fingerprint.of(parameters), module_sync.buffer_checksum(buffers)
         values = agent.all_gather(key, json.dumps(own).encode())
         if agent.rank not in values:

@@ -50,6 +50,8 @@ def _install_all() -> None:
         group_hooks,
         model_hooks,
         optimizer_hooks,
+        read_hooks,
+        release_hooks,
         resume_hooks,
         save_hooks,
         sharding_hooks,
@@ -60,7 +62,9 @@ def _install_all() -> None:
     from .rank import Rank
 
     rank = Rank()
-    for each in group_hooks, model_hooks, access_hooks, optimizer_hooks, save_hooks, sharding_hooks:
+    for each in group_hooks, model_hooks, optimizer_hooks, sharding_hooks:
+        each.install(rank)
+    for each in access_hooks, read_hooks, save_hooks, release_hooks:
         each.install(rank)
     after_import(_TORCHRUN, functools.partial(_hook_torchrun, os.environ[FOLDER_VARIABLE]))
     after_import("accelerate.utils.launch", _skip_port_check)

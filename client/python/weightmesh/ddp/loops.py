@@ -21,6 +21,7 @@ import re
 import struct
 import sys
 import traceback
+import weakref
 from typing import TYPE_CHECKING, Any, Callable, ContextManager
 
 from torch.optim import Optimizer
@@ -93,14 +94,17 @@ class Loop:
 
 
 def find_loop() -> Loop:
-    """Looks for a framework's Trainer among the callers, while the model is being wrapped."""
+    """Looks for a framework's Trainer among the callers, while the model is being wrapped.
+
+    The Loop does not keep the Trainer alive, because the script may delete that to free its GPU.
+    """
     for frame, _ in traceback.walk_stack(sys._getframe()):
         module = frame.f_globals.get("__name__", "")
         if module == "transformers.trainer" and "self" in frame.f_locals:
-            return _Transformers(frame.f_locals["self"])
+            return _Transformers(weakref.proxy(frame.f_locals["self"]))
         is_lightning = module.endswith(".trainer.trainer") and "lightning" in module
         if is_lightning and "self" in frame.f_locals:
-            return _Lightning(frame.f_locals["self"])
+            return _Lightning(weakref.proxy(frame.f_locals["self"]))
     return Loop()
 
 

@@ -21,7 +21,8 @@ from __future__ import annotations
 
 import contextlib
 import os
-from typing import Iterator, Sequence
+import sys
+from typing import Callable, Iterator, Sequence
 
 import torch
 from torch.distributed import ProcessGroup
@@ -34,6 +35,7 @@ from .collectives import Collectives
 from .daemon_client import Op
 from .dealing import Dealing
 from .errors import Refusal, refuse
+from .followers import Follower, Followers
 from .hub import FOLDER_VARIABLE
 from .in_place import Wrapper
 from .loops import Loop, Position, find_loop
@@ -61,6 +63,7 @@ class Rank:
 
     def __init__(self) -> None:
         self.models, self.passes, self.reports = Models(), Passes(), Reports()
+        self.followers = Followers(self.models)
         self.guards = guards.Guards(self.models, self.passes)
         self.loop = Loop()
         self.files = ScriptFiles(os.environ[FOLDER_VARIABLE])
@@ -74,7 +77,13 @@ class Rank:
             self.agent = AgentClient(self.passes, self._on_interrupt, self._on_idle)
             self._rescue = Rescue(self.agent, self._start_folder)
             self._runs = RunLifecycle(
-                self.agent, self.models, self.reports, self.files, self._rescue, self._thread
+                self.agent,
+                self.models,
+                self.followers,
+                self.reports,
+                self.files,
+                self._rescue,
+                self._thread,
             )
             self.collectives = self._runs.collectives
             self.dealing = self._runs.dealing
@@ -257,6 +266,17 @@ class Rank:
         if self.agent.is_joining and self.loop.is_joinable:
             self.loop.join_at_start(self._join_run)
 
+    def release_deleted_models(self) -> bool:
+        """Ends the run if the script has no wrapper left. Returns whether that may free memory."""
+        if not (self._is_connected and self._rescue.holds_model) or self.models.wrappers():
+            return False
+        if not self.is_in_script() or sys.exc_info()[1] is not None:
+            return False
+        self.end_run()
+        with self.passes.internal():
+            self._rescue.release_model()
+        return True
+
     def on_access(self, access: Access) -> None:
         """The script is about to read its weights, so the machines may have to average them.
 
@@ -266,3 +286,10 @@ class Rank:
         if self.run is not None and self.is_in_script() and not guards.is_capturing():
             with self.passes.internal():
                 self.run.averager.on_access(access)
+
+    def on_follower_access(self, access: Access, find: Callable[[], list[Follower]]) -> None:
+        """The script evaluates or saves modules, which find() returns if they follow the model."""
+        if self.run is not None and self.is_in_script() and not guards.is_capturing():
+            with self.passes.internal():
+                if followers := find():
+                    self.run.averager.on_follower_access(access, followers)

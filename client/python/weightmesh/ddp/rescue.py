@@ -30,8 +30,9 @@ import contextlib
 import functools
 import os
 import pickle
+import weakref
 from pathlib import Path
-from typing import Any
+from typing import Any, Callable
 
 import torch
 
@@ -64,7 +65,10 @@ class Rescue:
         # The shards for a periodic write and their step, from `offer_shards` until that write.
         self._offered: tuple[ShardFiles, int] | None = None
         self._is_sharded = False
-        self._model: torch.nn.Module | None = None
+        # Returns the model's state_dict. It is None if there is nothing to save.
+        self._read_state: Callable[[], dict[str, Any]] | None = None
+        self.holds_model = False  # it keeps the script's model alive, until `release_model`
+        self._model: weakref.ref[torch.nn.Module] | None = None
         self._trained: dict[str, torch.Tensor] = {}  # the parameters that are checked for NaN
         self._step_offset = 0  # the job's step, minus the steps that this process has counted
         self._final_step: int | None = None  # of the last write at the end of the training
@@ -77,9 +81,33 @@ class Rescue:
 
         It stays set after the training has ended, because rank 0 may die in its last save.
         """
-        self._model, self._step_offset, self._is_sharded = model, step_offset, is_sharded
+        self._step_offset, self._is_sharded = step_offset, is_sharded
+        self._model = weakref.ref(model) if model is not None else None
+        self._read_state = model.state_dict if model is not None else None
+        self.holds_model = model is not None
         named = model.named_parameters() if model is not None else ()
         self._trained = {name: each for name, each in named if each.requires_grad}
+
+    def release_model(self) -> None:
+        """Lets the script free its model. What this rank may have to save goes to the host."""
+        model = self._model and self._model()
+        assert model is not None
+        writes = self._is_sharded or self._agent.local_rank == 0
+        state = model.state_dict(keep_vars=True) if writes else {}
+        self.holds_model = False
+        self._trained = {name: state[name] for name in self._trained if name in state}
+        self._read_state = functools.partial(_detached, state) if writes else None
+        weakref.finalize(model, self._move_to_host, self._model).atexit = False
+
+    def _move_to_host(self, deleted: weakref.ref[torch.nn.Module]) -> None:
+        if deleted is not self._model or self._read_state is None:
+            return
+        state, self._read_state = self._read_state(), None
+        trained, self._trained = self._trained, {}
+        with contextlib.suppress(NoRoom):
+            check_room(state)
+            state.update({k: x.cpu() for k, x in state.items() if torch.is_tensor(x)})
+            self._read_state, self._trained = state.copy, {name: state[name] for name in trained}
 
     def stands_in(self) -> bool:
         """Whether this rank is the writer because rank 0 is lost."""
@@ -185,8 +213,8 @@ class Rescue:
         return self._step_offset + self._agent.passes.step
 
     def _state(self) -> dict[str, Any]:
-        assert self._model is not None
-        return self._model.state_dict()
+        assert self._read_state is not None
+        return self._read_state()
 
     def _is_writer(self) -> bool:
         return self._is_on_writing_machine() and self._agent.local_rank == 0
@@ -194,7 +222,7 @@ class Rescue:
     def _is_on_writing_machine(self) -> bool:
         is_lowest = self._agent.node_rank == self._agent.present_nodes[0]
         # A machine that is still joining the job has no trained weights yet.
-        return self._model is not None and is_lowest and not self._agent.is_joining
+        return self._read_state is not None and is_lowest and not self._agent.is_joining
 
     def _offer(self, occasion: str) -> ShardFiles:
         """Writes this rank's shards to a temporary file, for the writer.
@@ -245,3 +273,7 @@ class Rescue:
                 f"{self.path} is not written, because the weights hold NaN or infinity"
             )
         return self._file.write(state, step, cancellation)
+
+
+def _detached(state: dict[str, Any]) -> dict[str, Any]:
+    return {name: each.detach() if torch.is_tensor(each) else each for name, each in state.items()}

@@ -4,8 +4,8 @@ A *run* is the lifetime of one Replica, the Mesh that syncs the weights with the
 
 - The first training step starts a run. A *late* machine, which starts while the others train, joins
   their run instead.
-- The run ends when the script ends, destroys its process group, or wraps another model. An
-  *average* then gives all machines the same weights.
+- The run ends when the script ends, destroys its process group, deletes its model or wraps another
+  one. An *average* then gives all machines the same weights.
 - Before an error, the Rescue writes the model to a file. A *refusal* is the error with which
   weightmesh ends a script that it cannot run correctly.
 
@@ -34,6 +34,7 @@ from .collectives import Collectives
 from .daemon_client import Op
 from .dealing import Dealing
 from .errors import Refusal, refuse
+from .followers import Followers
 from .loops import Loop, Position
 from .models import Models
 from .replica import Replica, RunConfig
@@ -75,12 +76,14 @@ class RunLifecycle:
         self,
         agent: AgentClient,
         models: Models,
+        followers: Followers,
         reports: Reports,
         files: ScriptFiles,
         rescue: Rescue,
         thread: OwnThread,
     ) -> None:
         self._agent, self._passes, self._models = agent, agent.passes, models
+        self._followers = followers
         self._reports, self._files, self._rescue, self._thread = reports, files, rescue, thread
         self.collectives = Collectives(agent, reports, self._save_before_error)
         self.starter = Starter(agent, self.collectives)
@@ -153,8 +156,10 @@ class RunLifecycle:
         with self._passes.internal():
             are_different = False
             if not self._has_failed():
+                self.run.averager.on_follower_access(Access.END, self._followers.all())
                 # STILL_DIFFERENT: the machines' checksums differ after the average.
                 are_different = self.run.averager.on_access(Access.END) == STILL_DIFFERENT
+                self.run.refuse_undone_syncs()
                 self.run.replica.warn_of_rare_syncs()
             if are_different:
                 self._rescue.save_before_error()
@@ -180,7 +185,7 @@ class RunLifecycle:
 
     def _open_run(self, replica: Replica, loop: Loop) -> TrainingRun:
         """Creates `run`, and points the Rescue and the observer of checkpoints at it."""
-        parts = self._agent, self.collectives, self._models, loop
+        parts = self._agent, self.collectives, self._models, self._followers, loop
         self.run = TrainingRun(
             *parts, replica, self._reports, self._rescue, self._files, self.dealing, self._stop
         )
@@ -245,12 +250,12 @@ class RunLifecycle:
             self._reports.on_exit()
             if self._agent.node_rank > 0 and not (self._is_stopped or self._has_failed()):
                 self._rescue.outlast_rank_0()
-        except SystemExit:
-            pass  # the agent has ended, and says why
-        except Exception as error:  # Python would print it, and exit with 0
-            say(str(error))
+        except (Exception, Refusal) as error:  # Python would print it, and exit with 0
+            say(str(error).replace("weightmesh: ", "", 1))
             sys.stdout.flush()
             os._exit(1)
+        except SystemExit:
+            pass  # the agent has ended, and says why
         with self._passes.internal():
             self._rescue.save_if_told()  # a machine may be lost after the run, too
 

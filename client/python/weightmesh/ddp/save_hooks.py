@@ -115,6 +115,7 @@ def before_save(rank: Rank, content: object) -> bool:
     if not rank.is_own_thread():
         run.averager.on_background_save(share_memory(tensors, parameters))
         return True
+    rank.on_follower_access(Access.SAVE, lambda: rank.followers.holding(tensors))
     largest, copies = max(parameters, key=torch.numel), []
     # The tensors are not the parameters themselves, and this step has had no average yet. The
     # largest parameter tells whether they are a copy of the present weights.

@@ -27,6 +27,7 @@ rely on the following objects:
 
 from __future__ import annotations
 
+import math
 from typing import Callable
 
 from .agent_client import AgentClient
@@ -36,13 +37,13 @@ from .daemon_client import Op
 from .dealing import Dealing
 from .ending import Ending
 from .errors import refuse
+from .followers import Followers
 from .loops import Loop
 from .models import Models
 from .replica import Replica
 from .reports import Reports
 from .rescue import Rescue
 from .script_files import ScriptFiles
-from .undone_syncs import UndoneSyncs
 
 
 class TrainingRun:
@@ -56,6 +57,7 @@ class TrainingRun:
         agent: AgentClient,
         collectives: Collectives,
         models: Models,
+        followers: Followers,
         loop: Loop,
         replica: Replica,
         reports: Reports,
@@ -67,13 +69,16 @@ class TrainingRun:
         self._agent, self._passes = agent, agent.passes
         self._models, self._loop, self._reports, self._rescue = models, loop, reports, rescue
         self.replica = replica
-        self.averager = Averager(agent, models, replica, reports, rescue)
+        self.averager = Averager(agent, models, followers, replica, reports, rescue)
         self.ending = Ending(agent, collectives, loop, replica, self.averager, rescue, files, leave)
         self._dealing, voter = dealing, self.averager.voter
         voter.report_deal, voter.on_deal_reports = dealing.report, dealing.on_reports
         dealing.settle = self._settle
         self.watch = self.averager.watch
         self.trained = [each for each in models.trained() if each.numel()]
+        self.trained_ids = set(map(id, self.trained))
+        self._followers = followers
+        followers.on_new_run()
         # Some local rank restores its weights just before each update, so the sync point is in
         # `after_update`. Each `on_step_start` sets it alike on all ranks of the machine.
         self._syncs_after_updates = False
@@ -81,7 +86,7 @@ class TrainingRun:
         # `before_update` has redone an average, which `after_update` has yet to broadcast.
         self._must_broadcast_repair = False
         self._wrappers_with_common_buffers: set[int] = set()  # ids; see `after_backward`
-        self._undone_syncs = UndoneSyncs()
+        self._undone_syncs = voter.undone_syncs
         self._edits_at_last_sync = 0
 
     def on_step_start(self) -> bool:
@@ -89,6 +94,8 @@ class TrainingRun:
 
         Returns False if this rank alone calls the model, so that no step begins.
         """
+        self.refuse_undone_syncs(self._passes.step)
+        self._followers.examine_new()
         watch = self.watch
         # Examines the edit that the weights had when the last update began.
         watch.check_last_update()
@@ -102,17 +109,10 @@ class TrainingRun:
             watch.restores_before_updates,
             has_restored,
             self._rescue.wants_shards,
-            self._undoes_syncs(),
         )
         if not flags:  # the other local ranks do not make this forward pass
             return False
-        is_perturbed, self._syncs_after_updates, has_restored, wants_shards, undoes_syncs = flags
-        if undoes_syncs:
-            refuse(
-                "it overwrites the weights in each step, as from master copies, which undoes every "
-                "sync",
-                "Update the model's own parameters in place, and use torch.autocast",
-            )
+        is_perturbed, self._syncs_after_updates, has_restored, wants_shards = flags
         # Under FSDP2 a rescue file needs the shards of all local ranks.
         if wants_shards:
             self._rescue.offer_shards()
@@ -185,6 +185,15 @@ class TrainingRun:
         if self._loop.is_framework or self._pass_step_barrier(is_within_step=True):
             self._sync()
 
+    def refuse_undone_syncs(self, step: float = math.inf) -> None:
+        """Stops the script if the ranks have agreed to do so by `step`, or else at all."""
+        if (due := self.averager.voter.refusal_step) is not None and due <= step:
+            refuse(
+                "it overwrites weights in each step, as from master copies, which undoes every "
+                "sync of them",
+                "Update the model's own parameters in place, and use torch.autocast",
+            )
+
     def _settle(self, on_average: Callable[[], None]) -> None:
         """Averages, and then lets a vote find the machines whose training the average may lack."""
         self._rescue.outdate_final_model()
@@ -192,12 +201,6 @@ class TrainingRun:
         if self.averager.has_averaged:
             on_average()
         self.averager.voter.hold_vote()
-
-    def _undoes_syncs(self) -> bool:
-        """Whether the script must be stopped, because it learns nothing from the other machines."""
-        # The last machine gets no further evidence once the others have stopped for this reason.
-        undone = self._undone_syncs
-        return undone.is_certain or (undone.is_suspected and bool(self._agent.absent_ranks()))
 
     def _any_local_rank(self, *flags: bool) -> list[bool]:
         """Whether each flag holds on any rank of this machine; empty if the others do not come."""
@@ -229,7 +232,7 @@ class TrainingRun:
         # In any other job, a machine is absent only if it has finished early.
         if agent.plan.keeps_going or self._dealing.is_in_loop:
             self._reports.on_absent(agent.absent_ranks(), self._dealing.is_in_loop)
-        if self._dealing.wants_vote():
+        if self._dealing.wants_vote() or self._undone_syncs.wants_vote():
             self.averager.voter.hold_vote()
         self.replica.report_wait(agent.waited_seconds)
         agent.waited_seconds = 0

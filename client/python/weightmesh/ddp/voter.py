@@ -21,7 +21,7 @@ from __future__ import annotations
 import time
 from typing import Callable, NamedTuple
 
-from . import module_sync
+from . import module_sync, undone_syncs
 from .access_patterns import Access, AccessPatterns
 from .agent_client import AgentClient
 from .call_site import CallSite
@@ -46,6 +46,7 @@ STILL_DIFFERENT = "the machines' weights have different checksums after the aver
 _TOO_MANY = "the script has needed too many averages within one step"
 _RANKS_DO_NOT_COME = "the other ranks of this machine have not come. Let them wait in a barrier"
 RANKS_HAVE_GONE_ON = "other ranks have gone on or ended"
+_POSTPONED = "the vote has served another rank's followers"
 
 # A request is made this often if the checksums differ, as when a machine dies during the average.
 _TRIES_MAX = 3
@@ -90,6 +91,7 @@ class Voter:
         self._passes, self._reports, self._rescue = agent.passes, reports, rescue
         self._outcome = _Outcome()  # `_take_part` sets it, also when it runs for an interrupt
         self._wants_buffers = False  # true only during `broadcast_buffers`
+        self._wanted_followers: list[str] = []  # likewise during `average_followers`
         self._is_requesting = False  # true while it takes part in the vote on its own request
         self._newest_vote_keys: dict[int, Key] = {}  # by step
         # By step and site: the ranks that have requested an average there.
@@ -108,6 +110,10 @@ class Voter:
         # Likewise they carry the reports from which the work is dealt anew (dealing.py).
         self.report_deal: Callable[[], str] = str
         self.on_deal_reports: Callable[[list[str]], None] = lambda reports: None
+        # And they carry the evidence of a script that undoes the syncs. If that is certain, all
+        # ranks must refuse the script at this step, which none of them had reached.
+        self.undone_syncs = undone_syncs.UndoneSyncs()
+        self.refusal_step: int | None = None
 
     @property
     def has_had_final_average(self) -> bool:
@@ -157,12 +163,23 @@ class Voter:
         self._request_once(None)
         self._wants_buffers = False
 
+    def average_followers(self, names: list[str]) -> None:
+        """Averages those of these modules that all ranks have, such as an EMA of the model."""
+        self._wanted_followers = names
+        self._hold_once(None)
+        self._wanted_followers = []
+
     def on_interrupt(self, key: Key) -> None:
         """Takes part in the vote that another rank has begun."""
         self._take_part(key, None)
 
     def _request_once(self, request: AverageRequest | None) -> str:
-        """Holds one vote, and returns its obstacle. Without a `request` it asks for no average."""
+        """Gets a vote on `request`, and returns its obstacle. None asks for no average."""
+        while (obstacle := self._hold_once(request)) == _POSTPONED:
+            pass
+        return obstacle
+
+    def _hold_once(self, request: AverageRequest | None) -> str:
         agent, step = self._agent, self._passes.step
         self._outcome = _Outcome(_RANKS_DO_NOT_COME)
         # Each vote of a step needs a key of its own, so a repeated vote counts as a new attempt.
@@ -222,6 +239,10 @@ class Voter:
             expects_save=request is not None and request.expects_save,
             has_other_request=self._is_requesting and request is None,
             deal_report=self.report_deal(),
+            undone=[list(each) for each in self.undone_syncs.report()],
+            followers=self._equalizer.followers.changed(),
+            wanted_followers=self._wanted_followers,
+            is_late=self._agent.is_late,
             proposal=self.propose(),
         )
         # A restored backup is not reported as an edit, because `backups` will repair it.
@@ -248,6 +269,7 @@ class Voter:
             goes_on = not any(each.is_final for each in votes.values())
             next_step = max(each.step for each in votes.values()) + 1 if goes_on else None
             self.on_proposals({rank: each.proposal for rank, each in votes.items()}, next_step)
+            self._judge_syncs(votes)
             obstacle = self._act_on(key, votes, request)
         # All ranks gather a sharded model at a hint, but only one saves it. The others learn of
         # that save here, so that they keep requesting an average at this site.
@@ -257,6 +279,13 @@ class Voter:
                 self._patterns.on_expected_save(request.site.frames)
         if key.step == step:  # a vote for another step says nothing about this rank's own request
             self._note_outcome(step, votes, request, obstacle)
+
+    def _judge_syncs(self, votes: dict[int, Vote]) -> None:
+        reports = {k: list(map(undone_syncs.Undone._make, x.undone)) for k, x in votes.items()}
+        shards = by_shard(reports, self._equalizer.shards)
+        is_certain = any(undone_syncs.keep_machines_apart(each.values()) for each in shards)
+        if is_certain and self.refusal_step is None:
+            self.refusal_step = max(each.step for each in votes.values()) + 1
 
     def _note_outcome(
         self, step: int, votes: dict[int, Vote], request: AverageRequest | None, obstacle: str
@@ -272,7 +301,7 @@ class Voter:
         )
         if any(requesters_are_ending) and not obstacle:
             self._final_average_step = step
-        if obstacle and request is not None and request.access != Access.HINT:
+        if obstacle not in ("", _POSTPONED) and request and request.access != Access.HINT:
             requesters_at_site = self._requesters.get((step, request.site.id), set())
             if requesters_at_site.issuperset(votes):
                 self._all_refused_step = step
@@ -286,6 +315,10 @@ class Voter:
 
     def _act_on(self, key: Key, votes: dict[int, Vote], request: AverageRequest | None) -> str:
         """Averages unless the votes show an obstacle. Returns that obstacle, or ""."""
+        # The keys of a vote suffice for one average, so all other requests must be repeated.
+        if any(each.wanted_followers for each in votes.values()):
+            self._equalizer.average_followers(key, votes)
+            return _POSTPONED
         if all(each.site is None for each in votes.values()):  # nobody has requested an average
             # After a reset on all ranks they average anyway. Otherwise a background sync might
             # combine one machine's reset with an older update of another.

@@ -144,7 +144,12 @@ class Vote(NamedTuple):
     wants_buffers: bool = False  # those of the lowest rank, also without an average
     expects_save: bool = False  # the last time, a save has followed its request at this line
     has_other_request: bool = False  # this vote has interrupted its own request for an average
-    deal_report: str = ""  # it only travels with the vote (dealing.py)
+    # The rest only travels with the vote.
+    deal_report: str = ""  # dealing.py
+    undone: list[list[float]] = []  # undone_syncs.py
+    followers: dict[str, int] = {}  # the checksums of the changed ones, by name (followers.py)
+    wanted_followers: list[str] = []  # the names of those that it needs averaged
+    is_late: bool = False  # its machine has joined after the training began
     proposal: Proposal = Proposal()
 
     @property

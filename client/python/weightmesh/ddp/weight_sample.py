@@ -25,7 +25,7 @@ class WeightSample:
 
     def __init__(self, parts: list[torch.Tensor], owners: torch.Tensor, traces: list[int]) -> None:
         self._parts = parts  # the sampled elements, still on their devices
-        self._owners = owners  # for each element, the index of its parameter
+        self.owners = owners  # for each element, the index of its parameter
         self._traces = traces  # the addresses of all parameters, and then their version counters
 
     @functools.cached_property
@@ -47,7 +47,7 @@ class WeightSample:
 
     def distances(self, other: WeightSample) -> torch.Tensor:
         """The Euclidean distance within each parameter."""
-        return torch.bincount(self._owners, self._difference(other).square()).sqrt()
+        return torch.bincount(self.owners, self._difference(other).square()).sqrt()
 
     def edit_since(self, earlier: WeightSample) -> Edit:
         """The share of changed elements, their distance, and how many traces have changed."""

@@ -20,13 +20,18 @@ from task import RANK, WINDOW_BATCHES, WORLD_SIZE
 BUFFERS = "center", "running_mean", "running_var", "num_batches_tracked"
 
 
+def _unseen(value):
+    """Detaches a parameter by a way that no hook sees, so that a record causes no average."""
+    return torch.Tensor.detach(value)
+
+
 def checksum(value):
     """Returns a checksum of all tensors in nested containers, whatever their order.
 
     It is linear, so the checksums of zero-padded shards add up to that of the whole tensor.
     """
     if isinstance(value, torch.Tensor):
-        bits = value.detach().cpu().contiguous().clone().view(-1).view(torch.uint8).numpy()
+        bits = _unseen(value).cpu().contiguous().clone().view(-1).view(torch.uint8).numpy()
         return int(bits @ (numpy.arange(1, len(bits) + 1) * 2654435761 % (2**31 - 1)))
     if isinstance(value, dict):
         value = list(value.values())
@@ -62,7 +67,7 @@ def describe(state):
         "buffers": checksum([x for name, x in state.items() if name.endswith(BUFFERS)]),
         "center": checksum(state.get("center")),
         "probe": _sum_of([state["probe"]], torch.Tensor.tolist),
-        "tally": _sum_of([state["tally"].detach() - 1], torch.Tensor.tolist),
+        "tally": _sum_of([_unseen(state["tally"]) - 1], torch.Tensor.tolist),
     }
 
 

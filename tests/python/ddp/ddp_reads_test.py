@@ -1,0 +1,21 @@
+"""Tests what a script gets under `weightmesh run --ddp` if it reads, copies or deletes weights."""
+
+import unittest
+
+from ddp.ddp_jobs import PLAIN, DdpTest
+
+READING = PLAIN.with_name("reading_scripts.py")
+
+
+class Reads(DdpTest):
+    def test_exports_masks_and_moving_averages_are_equal_on_all_ranks(self):
+        names = ["exports", "exports_on_rank_0", "prunes", "evaluates_a_moving_average"]
+        names += "saves_a_moving_average_on_rank_0", "keeps_copies_that_differ_by_rank"
+        names += "uses_a_teacher", "deletes_its_model", "ends_with_a_moving_average"
+        self.assert_healthy(self.ddp("--local=2", "--nproc-per-node=2", READING, *names))
+        self.assertEqual(self.assert_equal_on(range(4), "ended"), names)
+        self.assert_equal_on(range(4), "average")
+
+
+if __name__ == "__main__":
+    unittest.main()

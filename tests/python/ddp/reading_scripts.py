@@ -1,0 +1,134 @@
+"""Scripts that read their weights, keep copies of their model, or delete it.
+
+ddp_reads_test.py runs them under `weightmesh run --ddp`. The arguments name functions, each of
+which asserts what it could rely on under torchrun.
+"""
+
+import copy
+import gc
+import sys
+import weakref
+
+import torch
+from plain_scripts import RANK, SIZE, Learner, digest, new_net, note
+from torch import distributed as dist
+from torch.nn.parallel import DistributedDataParallel
+from torch.nn.utils import prune
+
+
+def assert_equal_on_all_ranks(value):
+    dist.all_gather_object(values := [None] * SIZE, value)
+    assert values == [value] * SIZE, values
+
+
+def exports():
+    reads = [
+        lambda weight: weight.detach().cpu().numpy().tolist(),
+        lambda weight: weight.data.tolist(),
+        lambda weight: weight.tolist(),
+        lambda weight: weight.abs().tolist(),
+    ]
+    learner = Learner()
+    for read in reads:
+        learner.train(20)
+        assert_equal_on_all_ranks(read(learner.net[0].weight))
+
+
+def exports_on_rank_0():
+    learner = Learner()
+    learner.train(20)
+    exported = digest([learner.net[0].weight.detach()]) if RANK == 0 else None
+    learner.net.eval()
+    assert exported in (None, digest([learner.net[0].weight]))
+
+
+def prunes():
+    learner = Learner()
+    learner.train(20)
+    prune.l1_unstructured(learner.net[0], "weight", 0.5)
+    assert_equal_on_all_ranks(digest([learner.net[0].weight]))
+    prune.remove(learner.net[0], "weight")
+
+
+def train_with_follower(learner, follower, steps, updates=True):
+    for _ in range(steps):
+        learner.train(1)
+        for kept, new in zip(follower.parameters(), learner.net.parameters()) if updates else ():
+            kept.data.lerp_(new.data, 0.1)
+
+
+def evaluates_a_moving_average():
+    learner = Learner()
+    average = copy.deepcopy(learner.net).eval()
+    for _ in range(4):
+        train_with_follower(learner, average, 10)
+        assert_equal_on_all_ranks(digest([average(X)]))
+
+
+def saves_a_moving_average_on_rank_0():
+    learner, average = Learner(), new_net(SIZE)
+    average.load_state_dict(learner.net.state_dict())
+    train_with_follower(learner, average, 20)
+    if RANK == 0:
+        torch.save(average.state_dict(), "average.pt")
+    assert_equal_on_all_ranks(None)
+    assert digest(torch.load("average.pt").values()) == digest(average.parameters())
+
+
+def keeps_copies_that_differ_by_rank():
+    """None of these may be averaged."""
+    learner = Learner()
+    on_rank_0, loaded, trained = (copy.deepcopy(learner.net) for _ in range(3))
+    train_with_follower(learner, on_rank_0, 20, updates=RANK == 0)
+    train_with_follower(learner, loaded, 20)
+    loaded.load_state_dict(new_net(SIZE).state_dict())
+    learner.loss(trained).backward()
+    torch.optim.SGD(trained.parameters(), 0.1).step()
+    for each in on_rank_0, loaded, trained:
+        before = digest(each.parameters())
+        each.eval()(X)
+        assert_equal_on_all_ranks(None)
+        assert digest(each.parameters()) == before
+
+
+def uses_a_teacher():
+    """A follower that each step runs must not make each step wait."""
+    learner = Learner()
+    teacher, different = copy.deepcopy(learner.net), torch.zeros(SIZE, 20, dtype=torch.float64)
+    for step in range(20):
+        train_with_follower(learner, teacher, 1)
+        different[RANK, step] = digest([teacher.eval()(X)])
+    dist.all_reduce(different)
+    assert (different[0] != different[-1]).sum() >= 15, different
+
+
+def deletes_its_model():
+    net = new_net(SIZE)
+    net[0].requires_grad_(False)
+    model, weights = DistributedDataParallel(net), list(map(weakref.ref, net.parameters()))
+    optimizer = torch.optim.AdamW(net[2].parameters())
+    for _ in range(10):
+        model(X * RANK).sum().backward()
+        optimizer.step()
+    del model, optimizer
+    gc.collect()
+    assert_equal_on_all_ranks(digest(net.parameters()))
+    del net
+    gc.collect()
+    assert [each() for each in weights] == [None] * len(weights)
+
+
+def ends_with_a_moving_average():
+    learner = Learner()
+    train_with_follower(learner, average := copy.deepcopy(learner.net), 20)
+    dist.destroy_process_group()
+    note("average", digest(average.parameters()))
+
+
+X = torch.ones(1, SIZE)
+
+if __name__ == "__main__":
+    dist.init_process_group("gloo")
+    for name in sys.argv[1:]:
+        globals()[name]()
+        note("ended", name)
