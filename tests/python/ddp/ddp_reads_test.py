@@ -3,6 +3,7 @@
 import unittest
 
 from ddp.ddp_jobs import PLAIN, DdpTest
+from ddp.differential.installed import HAS_FSDP2
 
 READING = PLAIN.with_name("reading_scripts.py")
 
@@ -15,6 +16,11 @@ class Reads(DdpTest):
         self.assert_healthy(self.ddp("--local=2", "--nproc-per-node=2", READING, *names))
         self.assertEqual(self.assert_equal_on(range(4), "ended"), names)
         self.assert_equal_on(range(4), "average")
+
+    @unittest.skipUnless(HAS_FSDP2, "this PyTorch is too old")
+    def test_they_also_work_with_fsdp2_and_compiled_code(self):
+        names = "reads_within_compiled_code", "evaluates_a_sharded_moving_average"
+        self.assert_healthy(self.ddp("--local=2", "--nproc-per-node=2", READING, *names))
 
 
 if __name__ == "__main__":

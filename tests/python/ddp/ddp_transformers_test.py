@@ -28,6 +28,7 @@ class Transformers(FrameworkTest):
         self.assertAlmostEqual(by_machine, 1 / 16, delta=0.04)
         self.assertAlmostEqual(uncounted, 1 / 2, delta=0.15)
         self.assertEqual({round(each, 3) for each in self.notes(0, "logged")[0]}, {0.693})
+        self.assertEqual(self.assert_equal_on([0, 1], "kept"), [0], "the Trainers are deleted")
 
 
 if __name__ == "__main__":

@@ -65,6 +65,22 @@ def evaluates_a_moving_average():
         assert_equal_on_all_ranks(digest([average(X)]))
 
 
+def evaluates_a_sharded_moving_average():
+    from torch.distributed.fsdp import fully_shard
+
+    learner, average = Learner(fully_shard), fully_shard(new_net(SIZE)).eval()
+    train_with_follower(learner, average, 10)
+    with torch.no_grad():
+        assert_equal_on_all_ranks(digest([average.eval()(X)]))
+
+
+def reads_within_compiled_code():
+    learner = Learner()
+    norm = torch.compile(lambda x: x.data.abs().sum() + x.detach().float().sum(), backend="eager")
+    learner.train(3)
+    assert norm(learner.net[0].weight).isfinite()
+
+
 def saves_a_moving_average_on_rank_0():
     learner, average = Learner(), new_net(SIZE)
     average.load_state_dict(learner.net.state_dict())

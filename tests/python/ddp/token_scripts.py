@@ -4,7 +4,9 @@ The model has only the frequencies of two words. Short sequences have the first,
 second. So it should give the first a sixteenth, unless its loss ignores the count of tokens.
 """
 
+import gc
 import os
+import weakref
 
 import torch
 import torch.nn.functional as F
@@ -12,6 +14,7 @@ import transformers
 from plain_scripts import note
 
 SHORT, LONG = {"labels": [0] + [-100] * 14}, {"labels": [1] * 15}
+TRAINED = []
 
 
 class Frequencies(torch.nn.Module):
@@ -41,6 +44,7 @@ def train(rows, uses_count=True, rate=0.6):
     )
     trainer = transformers.Trainer(Frequencies(uses_count), options, train_dataset=rows)
     trainer.train()
+    TRAINED.append(weakref.ref(trainer.model.logits))
     note("short", trainer.model.eval().logits.softmax(0)[0].item())
     return [each["loss"] for each in trainer.state.log_history if "loss" in each]
 
@@ -49,3 +53,5 @@ train([SHORT, LONG] * 150)
 train([SHORT if os.environ["RANK"] == "0" else LONG] * 300)
 train([SHORT, LONG] * 150, uses_count=False)
 note("logged", train([SHORT, LONG] * 10, rate=0))
+gc.collect()
+note("kept", sum(each() is not None for each in TRAINED))
