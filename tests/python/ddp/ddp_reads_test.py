@@ -10,7 +10,8 @@ READING = PLAIN.with_name("reading_scripts.py")
 
 class Reads(DdpTest):
     def test_exports_masks_and_moving_averages_are_equal_on_all_ranks(self):
-        names = ["exports", "exports_on_rank_0", "prunes", "evaluates_a_moving_average"]
+        names = ["exports", "exports_on_rank_0", "exports_after_updates_by_hand", "prunes"]
+        names.append("evaluates_a_moving_average")
         names += "saves_a_moving_average_on_rank_0", "keeps_copies_that_differ_by_rank"
         names += "uses_a_teacher", "deletes_its_model", "ends_with_a_moving_average"
         self.assert_healthy(self.ddp("--local=2", "--nproc-per-node=2", READING, *names))

@@ -42,6 +42,17 @@ def exports_on_rank_0():
     assert exported in (None, digest([learner.net[0].weight]))
 
 
+def exports_after_updates_by_hand():
+    net = new_net(SIZE)
+    model = DistributedDataParallel(net)
+    for _ in range(20):
+        model.zero_grad()
+        model(X * RANK).square().sum().backward()
+        for each in net.parameters():
+            each.data -= 0.01 * each.grad
+    assert_equal_on_all_ranks(net[0].weight.tolist())
+
+
 def prunes():
     learner = Learner()
     learner.train(20)

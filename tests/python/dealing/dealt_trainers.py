@@ -1,5 +1,6 @@
 """A classifier for transformers or Lightning. It knows nothing of weightmesh, and takes notes."""
 
+import gc
 import os
 
 import torch
@@ -153,6 +154,7 @@ def train_with_lightning():
     loader = torch.utils.data.DataLoader
     train = loader(TRAIN, S.batch, shuffle=True, num_workers=S.workers)
     trainer.fit(Model(), train, loader(TEST, 10))
+    gc.collect()  # frees the DDP wrapper, as Lightning's teardown does on a GPU
     trainer.save_checkpoint("final/model.ckpt")
 
 

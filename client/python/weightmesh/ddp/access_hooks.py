@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import collections
 import functools
+import threading
 
 import torch
 from torch.nn import Module
@@ -29,22 +30,21 @@ from .rank import Rank
 def install(rank: Rank) -> None:
     """Hooks `train(False)`, `state_dict`, copying, pickling and moving for all modules."""
     on_access = untraced(rank.on_access)  # torch.compile must not trace it
+    on_follower_access = untraced(rank.on_follower_access)
     is_nested = False  # an outer call of a hooked method is still running
 
-    @untraced
     def note(module: Module) -> None:
-        if not rank.passes.is_internal:
+        if is_compiling() or rank.passes.is_internal:
+            return
+        # Before init_process_group the rank has no thread of its own.
+        if rank.is_own_thread() or threading.current_thread() is threading.main_thread():
             rank.followers.note(module, rank.passes.step)
 
-    @untraced
-    def on_other_evaluation(module: Module) -> None:
-        rank.on_follower_access(Access.EVALUATION, lambda: rank.followers.of(module))
+    def on_other_evaluation(module: Module, *inputs: object) -> None:
+        if not is_compiling() and rank.run is not None:
+            on_follower_access(Access.EVALUATION, lambda: rank.followers.of(module))
 
-    def before_follower_call(module: Module, inputs: object) -> None:
-        if not is_compiling():
-            on_other_evaluation(module)
-
-    rank.followers.on_found = lambda module: _register_private_hook(module, before_follower_call)
+    rank.followers.on_found = lambda module: _register_private_hook(module, on_other_evaluation)
 
     @around(Module, "__setstate__")  # copy.deepcopy calls it on each new module
     def restore(inner: Function, module: Module, state: object) -> None:

@@ -98,10 +98,11 @@ class Averager:
         """Averages these modules, which follow the model, if they have changed."""
         step, updates = self._passes.step, self.watch.updates
         if access == Access.EVALUATION:
+            if self.watch.is_within_step():
+                return
             recurs = self._follower_patterns.recurs(CallSite().frames, updates)
-            is_in_step = self._passes.awaits_update or self._passes.has_open_graph()
             # In the first updates a teacher cannot be recognized, and it has hardly moved.
-            is_teacher = recurs or is_in_step or updates < _TEACHER_UPDATES
+            is_teacher = recurs or updates < _TEACHER_UPDATES
             if is_teacher and not self._replica.config.is_at_last_step(self._passes):
                 return
             # An evaluation has many batches.

@@ -92,15 +92,15 @@ class Followers:
 
     def examine_new(self) -> None:
         """Compares the modules that were noted since the last call with the trained models."""
-        if not self._unexamined:
-            return
         keys, self._unexamined = self._unexamined, []
+        # A script may make a loss module in each step, which must cost next to nothing.
+        modules = [x for x in map(self._seen.get, keys) if x is not None and [*x.parameters()]]
+        if not modules:
+            return
         self._origins = {key: self._origins[key] for key in list(self._seen)}
         self._followers = {k: x for k, x in self._followers.items() if k in self._seen}
         positions, trained = dict(self._positions_by_shapes()), self._models.trained()
-        for key in keys:
-            if (module := self._seen.get(key)) is None:
-                continue
+        for module in modules:
             parameters = list(module.parameters())
             matching = positions.get(_shapes(parameters))
             if matching and not share_memory([parameters[k] for k in matching], trained):

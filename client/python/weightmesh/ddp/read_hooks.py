@@ -34,9 +34,9 @@ def install(rank: Rank) -> None:
 
     def on_read(parameter: Parameter) -> None:
         """It must be quick, because a loop may call it for each parameter in each step."""
-        if passes.is_internal or passes.awaits_update or passes.has_open_graph():
+        if passes.is_internal or (run := rank.run) is None:
             return
-        if (run := rank.run) is None or id(parameter) not in run.trained_ids:
+        if run.watch.is_within_step() or id(parameter) not in run.trained_ids:
             return
         caller = sys._getframe(2)
         line = caller.f_code.co_filename, caller.f_lineno

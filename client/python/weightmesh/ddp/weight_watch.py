@@ -128,8 +128,16 @@ class WeightWatch:
     def is_perturbed(self, now: WeightSample) -> bool:
         """Whether the weights are edited between a backward pass and its update."""
         # A restored backup is no perturbation, because the caller repairs it.
-        expects_update = self._passes.awaits_update and self.may_defer_sync()
-        return expects_update and not (now.equals(self._baseline) or self.has_undone_average(now))
+        if not self._expects_update():
+            return False
+        return not (now.equals(self._baseline) or self.has_undone_average(now))
+
+    def is_within_step(self) -> bool:
+        """Whether the script is between a training pass and the optimizer's update."""
+        return self._expects_update() or self._passes.has_open_graph()
+
+    def _expects_update(self) -> bool:
+        return self._passes.awaits_update and self.may_defer_sync()
 
     def may_be_swapped(self, now: WeightSample) -> bool:
         """Whether the edit is unlike the script's usual one, as when it has swapped in an EMA."""
