@@ -90,7 +90,8 @@ class Rescue:
 
     def release_model(self) -> None:
         """Lets the script free its model. What this rank may have to save goes to the host."""
-        model = self._model and self._model()
+        assert self._model is not None
+        model = self._model()
         assert model is not None
         writes = self._is_sharded or self._agent.local_rank == 0
         state = model.state_dict(keep_vars=True) if writes else {}
