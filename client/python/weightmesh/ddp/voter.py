@@ -238,6 +238,7 @@ class Voter:
             wants_buffers=self._wants_buffers,
             expects_save=request is not None and request.expects_save,
             has_other_request=self._is_requesting and request is None,
+            updates_by_hand=not watch.has_optimizer,
             deal_report=self.report_deal(),
             undone=[list(each) for each in self.undone_syncs.report()],
             followers=self._equalizer.followers.changed(),

@@ -144,6 +144,7 @@ class Vote(NamedTuple):
     wants_buffers: bool = False  # those of the lowest rank, also without an average
     expects_save: bool = False  # the last time, a save has followed its request at this line
     has_other_request: bool = False  # this vote has interrupted its own request for an average
+    updates_by_hand: bool = False  # it has no optimizer, so `edit` includes its last update
     # The rest only travels with the vote.
     deal_report: str = ""  # dealing.py
     undone: list[list[float]] = []  # undone_syncs.py
@@ -185,6 +186,7 @@ def find_obstacle(
     # A jump that all ranks have kept is common too, even if a smaller edit has followed it.
     common_distance = max(common.distance, min(x.edit_at_step.distance for x in votes.values()))
     known_edits = {vote.last_edit for vote in votes.values()}
+    largest_move = max(vote.last_move for vote in votes.values())
     for rank, vote in votes.items():
         edit = vote.edit
         # A rank at another step is compared with what it usually does.
@@ -194,6 +196,9 @@ def find_obstacle(
         has_more_writes = edit.is_rewrite and edit.writes > usual.writes
         is_near_swap = has_more_writes and attempt == 0 and not is_one_line
         is_unusual = edit.exceeds(usual, ratio, vote.last_move) or is_near_swap
+        # Updates by hand follow each machine's own data, so only their size can be compared.
+        if vote.updates_by_hand and is_one_line:
+            is_unusual &= edit.is_jump(largest_move)
         # A known pull will last even if other ranks lack it, as after they have skipped a batch.
         if is_unusual and not any(edit.repeats(each, vote.last_move) for each in known_edits):
             return f"rank {rank} has swapped in weights that the other ranks do not have"

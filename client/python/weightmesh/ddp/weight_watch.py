@@ -97,7 +97,7 @@ class WeightWatch:
         self._has_jumped = False  # since the last sync point; the next one reports it
         self.jump_step = -1  # the step of the last jump; no average is possible for earlier steps
 
-        self._deferred_steps = 0
+        self.has_optimizer, self._deferred_steps = has_optimizer, 0
         # Without an optimizer no update will come, so no sync waits for one.
         self._deferred_steps_max = _FIRST_DEFERRED_STEPS_MAX if has_optimizer else 0
         # The script has changed its weights between a forward pass and the update, as with weight
@@ -210,6 +210,7 @@ class WeightWatch:
         if self._passes.awaits_update:  # further optimizers of the same step do not count
             self.updates += 1
         self._deferred_steps, self._deferred_steps_max = 0, _DEFERRED_STEPS_MAX
+        self.has_optimizer = True
         self.is_averaged = False
 
     def expect_unseen_updates(self) -> None:
