@@ -156,6 +156,15 @@ class Votes(unittest.TestCase):
         lookahead = swapped(0.8)._replace(last_edit=swapped(0.8).edit)
         self.assertIn("rank 0 has swapped", obstacle_at(5, swapped(0.95), lookahead))
 
+    def test_updates_by_hand_may_differ_in_direction_but_a_jump_is_still_a_swap(self):
+        forward = Vote(5, rewrite(1), last_move=1, site=1, updates_by_hand=True)
+        back = forward._replace(edit=rewrite(1)._replace(backward_share=0.9))
+        self.assertEqual(obstacle_at(5, forward, back), "")
+        self.assertIn("rank 1 has swapped", obstacle_at(5, forward, back._replace(site=None)))
+        self.assertIn(
+            "rank 1 has swapped", obstacle_at(5, forward, back._replace(edit=rewrite(20)))
+        )
+
     def test_the_ranks_of_one_machine_must_have_made_the_same_edit(self):
         votes = {k: Vote(5, rewrite(2 + k), last_move=1) for k in range(2)}
         self.assertEqual(find_obstacle(votes, 5, 0, Layout([1, 1]).first_rank_beside), "")

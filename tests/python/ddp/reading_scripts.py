@@ -107,10 +107,10 @@ def keeps_copies_that_differ_by_rank():
     learner = Learner()
     on_rank_0, loaded, trained = (copy.deepcopy(learner.net) for _ in range(3))
     train_with_follower(learner, on_rank_0, 20, updates=RANK == 0)
-    train_with_follower(learner, loaded, 20)
-    loaded.load_state_dict(new_net(SIZE).state_dict())
     learner.loss(trained).backward()
     torch.optim.SGD(trained.parameters(), 0.1).step()
+    train_with_follower(learner, loaded, 20)
+    loaded.load_state_dict(new_net(SIZE).state_dict())
     for each in on_rank_0, loaded, trained:
         before = digest(each.parameters())
         each.eval()(X)

@@ -113,16 +113,18 @@ class Equalizer:
         own = {each.name: each for each in self.followers.all()}
         wanted = sorted({name for each in votes.values() for name in each.wanted_followers})
         common = [own[x] for x in wanted if all(x in each.followers for each in votes.values())]
-        if different := [each for each in common if self._differs(each, votes)]:
-            self._average_modules(different, key, votes)
-        for each in common:
-            each.settle()
+        different = [each for each in common if self._differs(each, votes)]
+        # If a machine dies during the transfer, the next access tries again.
+        if not different or self._average_modules(different, key, votes):
+            for each in common:
+                each.settle()
 
     def _differs(self, follower: Follower, votes: dict[int, Vote]) -> bool:
         checksums = {rank: each.followers[follower.name] for rank, each in votes.items()}
         return any(len(set(each.values())) > 1 for each in by_shard(checksums, self.shards))
 
-    def _average_modules(self, followers: list[Follower], key: Key, votes: dict[int, Vote]) -> None:
+    def _average_modules(self, followers: list[Follower], key: Key, votes: dict[int, Vote]) -> bool:
+        """Returns whether the checksums agree afterwards."""
         agent, is_sharded = self._agent, self._replica.is_sharded
         parameters = [local_part(x).detach() for each in followers for x in each.parameters()]
         named = {str(k): each for k, each in enumerate(parameters) if each.numel()}
@@ -136,7 +138,7 @@ class Equalizer:
         if not is_sharded:
             self._replica.broadcast_within_machine(parameters)
         buffers = [x.detach() for each in followers for x in each.buffers() if is_plain_tensor(x)]
-        self._verify(key, {str(k): each for k, each in enumerate(buffers)}, parameters)
+        return self._verify(key, {str(k): each for k, each in enumerate(buffers)}, parameters)
 
     def broadcast_buffers(self, key: Key) -> None:
         """Gives all ranks the buffers of the lowest one, without an average."""
