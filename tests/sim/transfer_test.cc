@@ -124,6 +124,16 @@ TEST(SimTransfer, ItResumesAfterALinkWasDownHalfway) {
   }
 }
 
+TEST(SimTransfer, ItCrossesALinkOnWhichOneChunkTakesLongerThanAHang) {
+  for (const double kilobits : {200.0, 100.0, 50.0}) {
+    SCOPED_TRACE(kilobits);
+    Transfer transfer(OptionsOf({.replicas = 2, .mbit = kilobits / 1000}));
+    transfer.BeginAll(1'000'000);
+    transfer.Finish();
+    transfer.ExpectSuccess();
+  }
+}
+
 TEST(SimTransfer, AReaderNamesASourceThatDiesOrHangs) {
   enum { kTrainerDies, kTrainerHangs, kDaemonDies, kAllDataFails, kFaultKinds };
   for (int fault = 0; fault < kFaultKinds; ++fault) {

@@ -33,6 +33,9 @@ namespace {
 // reader asks again. So every pull ends soon, and one that takes kHangTime shows a link that hangs.
 constexpr absl::Duration kHoldTime = absl::Seconds(2);
 constexpr absl::Duration kHangTime = absl::Seconds(7);
+// A transport reports only whole chunks, so a very slow link looks like one that hangs. Each try
+// therefore gets twice the time of the last, up to this factor. That suffices down to 40 kbit/s.
+constexpr int kSlownessMax = 8;
 // Bounds the early requests that a peer can park here. An honest one has at most a window of them.
 constexpr size_t kHeldRequestsMax = size_t{4} * transfer::kWindowSlots;
 
@@ -181,7 +184,10 @@ void ChunkWindow::On(const PullEnded& event) {
   const bool is_answered = has_landed || event.end == PullEnd::kNoData;
   LinkStatistics& link = context_->link(pull.peer);
   link.PullClosed(context_->now());
-  if (pull.has_data) link.inbound.End(context_->now(), chunk.wire_bytes(), has_landed);
+  if (pull.has_data) {
+    link.inbound.End(context_->now(), chunk.wire_bytes(), has_landed);
+    NoteProgress(pull, has_landed);
+  }
   if (is_answered) chunk.unanswered_since = absl::InfiniteFuture();
   if (chunk.state == State::kMissing) open_pull_bytes_ -= chunk.wire_bytes();
   chunk.has_open_pull = false;
@@ -252,9 +258,22 @@ void ChunkWindow::On(const SendEnded& event) {
   --chunk.sends;
   LinkStatistics& link = context_->link(found.mapped().peer);
   link.outbound.End(context_->now(), chunk.wire_bytes(), event.sent);
+  NoteProgress(found.mapped(), event.sent);
   if (!event.sent) return;
   link.bytes_sent += chunk.wire_bytes();
   ++link.sends_ended;
+}
+
+// A chunk's data has arrived or failed. Operations that fail together raise the slowness only once.
+void ChunkWindow::NoteProgress(const OpenOperation& operation, bool is_delivered) {
+  Progress& progress = progress_[operation.peer];
+  const absl::Duration time = context_->now() - operation.began;
+  if (is_delivered) {
+    progress.moved_at = context_->now();
+    if (time < kHangTime) progress.slowness = 1;
+  } else if (time >= progress.slowness * kHangTime) {
+    progress.slowness = std::min(2 * progress.slowness, kSlownessMax);
+  }
 }
 
 // Ends the requests that were held too long, cuts the links that hang, and drops the sources that
@@ -268,10 +287,12 @@ void ChunkWindow::Tick() {
   });
   std::set<NodeId> hung;
   const auto check_for_hang = [&](OpenOperation& operation) {
+    const auto [moved_at, slowness] = progress_[operation.peer];
+    const absl::Time since = std::max({operation.began, operation.cut_at, moved_at});
     if (operation.peer == own_.node ||
-        now < operation.since + kHangTime + context_->LinkPatience(operation.peer))
+        now < since + slowness * kHangTime + context_->LinkPatience(operation.peer))
       return;
-    operation.since = now;  // or each further tick would cut the link again
+    operation.cut_at = now;  // or each further tick would cut the link again
     hung.insert(operation.peer);
   };
   for (auto& [id, pull] : pulls_) check_for_hang(pull);
@@ -279,8 +300,11 @@ void ChunkWindow::Tick() {
   for (const NodeId node : hung) context_->mesh().CutLink(node, "a transfer over it hangs");
   for (const auto& [position, chunk] : chunks_) {
     if (chunk.unanswered_since == absl::InfiniteFuture()) continue;  // it awaits no answer
-    const absl::Duration queued = context_->LinkPatience(chunk.neighbors.source->node);
-    if (now >= chunk.unanswered_since + kHangTime + kTransferOutageMax + 2 * queued)
+    const NodeId source = chunk.neighbors.source->node;
+    const auto [moved_at, slowness] = progress_[source];
+    const absl::Duration tries =  // all of them, up to the present one
+        (2 * slowness - 1) * kHangTime + (1 + slowness) * context_->LinkPatience(source);
+    if (now >= std::max(chunk.unanswered_since, moved_at) + tries + kTransferOutageMax)
       Drop(chunk.neighbors.source);
   }
 }

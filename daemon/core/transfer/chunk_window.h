@@ -92,8 +92,14 @@ class ChunkWindow {
   struct OpenOperation {
     Chunk* chunk;
     NodeId peer;
-    absl::Time since;
-    bool has_data = false;  // its data has begun, and counts in the link's rate
+    absl::Time began;
+    absl::Time cut_at = absl::InfinitePast();  // when it has last caused its link to be cut
+    bool has_data = false;                     // its data has begun, and counts in the link's rate
+  };
+  // How chunks move to or from one node.
+  struct Progress {
+    absl::Time moved_at = absl::InfinitePast();  // when one has last arrived
+    int slowness = 1;                            // the factor on the time that the next may take
   };
   // A reader's request for a chunk that cannot be sent yet.
   struct HeldRequest {
@@ -108,6 +114,7 @@ class ChunkWindow {
   bool PullOrAcknowledge(Round position, Chunk* chunk);
   void Serve(Round position, Chunk* chunk);  // sends it if its reader has asked
   void Answer(const PullRequest& request, wire::Verdict verdict);
+  void NoteProgress(const OpenOperation& operation, bool is_delivered);
 
   const TransferMember& own_;
   const uint32_t slots_;
@@ -118,6 +125,7 @@ class ChunkWindow {
   std::map<RequestId, OpenOperation> pulls_;
   std::map<SendId, OpenOperation> sends_;
   std::map<Round, HeldRequest> held_;  // for chunks that are not verified yet
+  std::map<NodeId, Progress> progress_;
   std::set<const TransferMember*> dropped_;
   const TransferMember* lost_source_ = nullptr;
   uint64_t entered_ = 0;          // all chunks so far
