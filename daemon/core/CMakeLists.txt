@@ -30,6 +30,7 @@ add_library(weightmesh_core STATIC
   consensus/exact_agreement_meeting.cc
   consensus/head_start.cc
   consensus/overrun.cc
+  consensus/partition_watch.cc
   consensus/staleness_tracker.cc
   job/job.cc
   job/job_founding.cc

@@ -281,6 +281,58 @@ TEST(Steps, AFastLonerTakesTheWeightsOfThoseThatTrainedOnTogether) {
   EXPECT_LT(machines.HighestStep(), alone);
 }
 
+// Cuts off the first `far` of `count` machines for `time`, while one side steps three times as fast
+// as the other. Returns each side's step when the link comes back.
+std::pair<uint64_t, uint64_t> PartAndHeal(Machines* machines, uint32_t far, bool are_far_faster,
+                                          absl::Duration time) {
+  for (uint32_t k = 0; k < machines->size(); ++k)
+    machines->StartTrainer(k, {}, (k < far) == are_far_faster ? kPollTime : 2 * kStepTime);
+  machines->Run(absl::Seconds(5));
+  machines->sim().Part([far](uint32_t a, uint32_t b) { return (a < far) != (b < far); });
+  machines->Run(time);
+  machines->sim().Part(nullptr);
+  return {machines->trainer(0).model().step, machines->trainer(far).model().step};
+}
+
+// Each step adds 1 to `training`, so that must equal the step.
+void ExpectOneWholeModel(Machines* machines) {
+  ASSERT_TRUE(machines->Reunite(absl::Seconds(30)));
+  machines->Run(absl::Seconds(3));
+  const auto highest = static_cast<double>(machines->HighestStep());
+  for (uint32_t k = 0; k < machines->size(); ++k) {
+    EXPECT_NEAR(static_cast<double>(machines->trainer(k).model().step), highest, 8) << k;
+    EXPECT_NEAR(machines->trainer(k).model().training, highest, 8) << k;
+  }
+}
+
+TEST(Steps, AFastMinorityOfAPartitionMakesNobodySkipTraining) {
+  for (uint64_t seed = 1; seed <= 24; ++seed) {
+    SCOPED_TRACE(absl::StrCat("seed ", seed));
+    const auto count = static_cast<uint32_t>(3 + seed % 4);
+    Machines machines(seed, count, count);
+    machines.AllowLostSteps();
+    const auto [far_step, near_step] =
+        PartAndHeal(&machines, (count - 1) / 2, true, absl::Seconds(seed % 3 == 0 ? 8 : 40));
+    ASSERT_GT(far_step, near_step + 20);
+    const absl::Duration healed_at = machines.sim().elapsed();
+    ExpectOneWholeModel(&machines);
+    const auto steps = static_cast<uint64_t>((machines.sim().elapsed() - healed_at) / kStepTime);
+    EXPECT_LE(machines.HighestStep(), near_step + steps);
+    EXPECT_FALSE(machines.trainer(count - 1).is_apart());
+  }
+}
+
+TEST(Steps, ASlowSideOfAPartitionTakesTheWeightsOfALargerOrEqualOne) {
+  for (uint64_t seed = 1; seed <= 20; ++seed) {
+    SCOPED_TRACE(absl::StrCat("seed ", seed));
+    const auto count = static_cast<uint32_t>(2 + seed % 4);
+    Machines machines(seed, count, count);
+    const auto [far_step, near_step] = PartAndHeal(&machines, count / 2, false, absl::Seconds(30));
+    ASSERT_GT(near_step, far_step + 20);
+    ExpectOneWholeModel(&machines);
+  }
+}
+
 TEST(Steps, AFounderWithALongFirstStepDoesNotMixItsInitialWeights) {
   Machines machines(/*seed=*/1, /*count=*/3, /*replicas_min=*/3);
   machines.StartTrainers();

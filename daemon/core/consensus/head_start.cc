@@ -72,6 +72,12 @@ void HeadStart::Averages(uint64_t step) {
   SetAhead(attendance.call.is_at_stop && attendance.call.step > step, step);
 }
 
+// The flag stays, so that nobody takes this replica's last step for training that the run lacks.
+void HeadStart::Yield(uint64_t run_step) {
+  SetAhead(true, run_step);
+  has_yielded_ = true;
+}
+
 // Sets the flag, and records that the run is now seen at `run_step`. That restarts the time for
 // kHeadStartMax.
 void HeadStart::SetAhead(bool is_ahead, uint64_t run_step) {
@@ -84,7 +90,7 @@ void HeadStart::SetAhead(bool is_ahead, uint64_t run_step) {
 void HeadStart::Update() {
   // The flags mean nothing if the run counts no steps or this replica lacks its weights (lineage
   // 0), or if the run only copies data.
-  if (own().record.lineage == 0 || run_->config().is_transfer) return;
+  if (own().record.lineage == 0 || run_->config().is_transfer || has_yielded_) return;
   if (own().attendance.is_new || is_ahead()) CompareWithRun();
   if (const std::optional<uint64_t> step = FindWaitingRun(); step.has_value()) {
     SetAhead(StepOf(own()) > *step, *step);

@@ -41,6 +41,8 @@ class HeadStart {
   // It averages with others, and the mean counts as `step`. If its loop has ended at a later step,
   // it keeps that step, and is ahead.
   void Averages(uint64_t step);
+  // It leaves for good, to join the larger side of a partition, which is at `run_step`.
+  void Yield(uint64_t run_step);
   // Updates the flags from the other replicas' reports. Call it when those have changed.
   void Update();
 
@@ -70,6 +72,7 @@ class HeadStart {
   uint64_t run_step_ = 0;
   absl::Time run_waited_at_;      // when the run was last seen waiting
   bool has_run_gone_on_ = false;  // it has trained beyond run_step_
+  bool has_yielded_ = false;
   bool others_train_ahead_ = false;
   Round resumes_at_{};
   RoundClock step_times_;  // the durations of this replica's steps, to predict its end

@@ -33,6 +33,7 @@ LocalReplica::LocalReplica(const AttachRequested& request, ReplicaId replica, Ru
       exact_(replica, run, context, segment_bytes_),
       standstill_(run->config()),
       staleness_(replica, run, context, &standstill_),
+      partition_(replica, run, context, &standstill_),
       times_(DeriveTimes(run->config(), absl::ZeroDuration())) {
   page_.attach = attach_;
   if (request.weights_tag == 0) return;
@@ -248,8 +249,11 @@ bool LocalReplica::Mixed(Round round, absl::Span<const MixedSegmentResult> resul
 }
 
 void LocalReplica::Requested(const PullRequest& request) {
-  if (!CopiesFirstWeights(request)) return source_.Requested(request);
-  if (copy_ != nullptr) return copy_->Requested(request);
+  if (CopiesFirstWeights(request)) {
+    if (copy_ != nullptr) return copy_->Requested(request);
+  } else if (!RefusesAfterPartition(request)) {
+    return source_.Requested(request);
+  }
   context_->Emit(AnswerPull{AnswerTo(request, wire::Verdict::kDead)});
 }
 

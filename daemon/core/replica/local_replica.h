@@ -12,6 +12,7 @@
 
 #include "absl/time/time.h"
 #include "daemon/core/consensus/exact_agreement.h"
+#include "daemon/core/consensus/partition_watch.h"
 #include "daemon/core/consensus/staleness_tracker.h"
 #include "daemon/core/messages/events.h"
 #include "daemon/core/replica/first_copy.h"
@@ -166,6 +167,7 @@ class LocalReplica {
   bool CutOffIfMissedSteps(bool publishes);
   bool CutOffIfOutdated(Round round);
   bool CutOffIfAhead(Round round);
+  bool RefusesAfterPartition(const PullRequest& request);
   uint32_t CountReplicas() const;
   void NoteStep(const Published& event);
   StepRecord ReceivedRecord();
@@ -206,6 +208,7 @@ class LocalReplica {
   Round caught_up_{};      // of a joining replica: names its last collect
   StandstillWatch standstill_;
   StalenessTracker staleness_;
+  PartitionWatch partition_;
   Round agrees_from_{};  // the first round of the newest consensus
   DerivedTimes times_;   // by the rounds so far
   bool warned_far_ahead_ = false;
@@ -220,6 +223,7 @@ class LocalReplica {
   absl::Time trains_since_ = absl::InfiniteFuture();  // when it could have begun its first step
   uint64_t first_step_ = 0;                           // of the run at that time
   bool withholds_ = false;
+  bool joins_other_side_ = false;  // of a partition, so its weights must not reach anybody
 };
 
 }  // namespace weightmesh

@@ -50,8 +50,9 @@ void LocalReplica::UpdateTrainer() {
   UpdatePage page = page_;
   page.next_round =
       jumps_to_newest ? std::max(Next(last_own_round), run_->newest_round()) : Next(last_own_round);
-  // After some replicas have trained ahead of a waiting run, the rest jumps to their round number.
-  page.next_round = std::max(page.next_round, staleness_.head_start().resumes_at());
+  // After some replicas have trained ahead of the run, the rest jumps to their round number.
+  page.next_round =
+      std::max({page.next_round, staleness_.head_start().resumes_at(), partition_.resumes_at()});
   if (exact_.next_round() != kNoRound) {  // an exact consensus dictates its rounds
     page.next_round = std::max(Next(last_own_round), exact_.next_round());
   }

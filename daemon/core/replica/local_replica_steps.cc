@@ -10,6 +10,7 @@
 // - It has waited in vain in a *consensus*, an average of all replicas (CutOffIfOutdated).
 // - It has trained on while the run waited in one (CutOffIfAhead).
 // - Its first step has taken too long (CutOffIfBehind).
+// - It meets the other side of a partition at a very different step (RefusesAfterPartition).
 //
 // Before a joiner starts, it gets TakeWeightsOf or KeepWeights. FollowLead runs on news of the
 // other replicas. At each publish of the trainer's weights the CutOffIf functions run, and then
@@ -146,6 +147,24 @@ bool LocalReplica::CutOffIfAhead(Round round) {
   return true;
 }
 
+// Whether the reader is from the other side of a partition, and too many steps away to be served.
+// If this side must then join the other, its trainer is cut off.
+bool LocalReplica::RefusesAfterPartition(const PullRequest& request) {
+  if (!has_published() || CatchesUp(request)) return false;
+  using Verdict = PartitionWatch::Verdict;
+  const Verdict verdict = partition_.Judge(request.reader, request.record);
+  if (verdict == Verdict::kServe) return joins_other_side_;
+  if (verdict == Verdict::kRefuse || leaving_ || gone_) return true;
+  joins_other_side_ = true;
+  if (verdict == Verdict::kYield) staleness_.head_start().Yield(request.record.step);
+  const ReplicaInfo& own = run_->MemberAt(own_).info;
+  CutOff(absl::StrCat("replica ", own.name, " of run ", run_->run_id(),
+                      " was cut off from the others, and is at step ", own.record.step,
+                      " while they are at step ", request.record.step,
+                      ": it takes their weights over, and joins again"));
+  return true;
+}
+
 // Cuts off a trainer whose first step has taken so long, as for a compiler or its data, that the
 // others have gone on without it.
 bool LocalReplica::CutOffIfBehind(const StepRecord& record) {
@@ -188,6 +207,7 @@ void LocalReplica::NoteStep(const Published& event) {
   }
   if (trains) {
     staleness_.Trained(event.stop);
+    partition_.Trained();
     // A loop without a known last step (`stop` is 0) may run past the run's end, and its model is
     // then *apart*, no longer the run's. If it is fast, it would finish before the next news of the
     // others, so it is told at once.
