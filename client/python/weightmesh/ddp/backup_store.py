@@ -70,24 +70,27 @@ class BackupStore:
         folder, paths = self._place(backup)
         if not paths and self._is_recorded(backup, SaveRecord.read(self._record_path)):
             return self.remove()  # the machines share their working folder
-        write_json(self._manifest, [backup, str(folder), paths], secrets.randbits(32))
+        # A name that is relative to the manifest stays right if the working folder is moved.
+        place = folder.name if folder == self._default_folder() else str(folder)
+        write_json(self._manifest, [backup, place], secrets.randbits(32))
         for stale in {str(each) for each in folder.glob("*")} - {*paths.values()}:
             os.unlink(stale)
 
     def remove(self) -> None:
         if manifest := read_json(self._manifest):
-            shutil.rmtree(manifest[1], ignore_errors=True)
+            shutil.rmtree(self._manifest.parent / manifest[1], ignore_errors=True)
         shutil.rmtree(self._default_folder(), ignore_errors=True)
         self._manifest.unlink(missing_ok=True)
 
     def restore(self) -> None:
         """Puts the backup's files in place, unless this machine has later ones. Raises OSError."""
         if manifest := read_json(self._manifest):
-            backup, paths = Backup(*manifest[0]), manifest[2]
+            backup, folder = Backup(*manifest[0]), self._manifest.parent / manifest[1]
             record, wanted = SaveRecord.read(self._record_path), self._wanted(backup)
-            is_whole = all(os.path.exists(paths.get(name, "")) for name in wanted)
+            paths = {name: _path_in(folder, name, stamp) for name, stamp in wanted.items()}
+            is_whole = all(map(os.path.exists, paths.values()))
             if is_whole and (wanted or not self._is_recorded(backup, record)):
-                self._put_in_place(backup, {name: paths[name] for name in wanted}, record)
+                self._put_in_place(backup, paths, record)
         self.remove()
 
     def _put_in_place(self, backup: Backup, paths: dict[str, str], record: SaveRecord) -> None:
