@@ -4,7 +4,7 @@ Usage: weightmesh run --ddp ... ddp_job.py STEPS [FAILING_STEP]
 
 In FAILING_STEP all ranks raise an error, as if the job had crashed. Each rank writes the values
 that it starts from to began.json. Rank 0 writes the values of each save to saved.json, and its
-last weights to ended.json.
+last weights to ended.json. The variable CHECKPOINT gives the saves another path than last.pt.
 """
 
 import atexit
@@ -15,6 +15,8 @@ import sys
 
 import torch
 import torch.distributed as dist
+
+CHECKPOINT = os.environ.get("CHECKPOINT", "last.pt")
 
 
 def new_model():
@@ -33,8 +35,8 @@ def main(steps, failing_step=None):
     def note(name, values):
         pathlib.Path(name).write_text(json.dumps(values, default=lambda x: x.tolist()) + "\n")
 
-    if os.path.exists("last.pt"):
-        saved = torch.load("last.pt")
+    if os.path.exists(CHECKPOINT):
+        saved = torch.load(CHECKPOINT)
         step = saved["step"]
         model.load_state_dict(saved["model"])
         optimizer.load_state_dict(saved["optimizer"])
@@ -54,7 +56,7 @@ def main(steps, failing_step=None):
         step += 1
         if step % 10 == 0:
             if dist.get_rank() == 0:
-                torch.save(contents(), "last.pt")
+                torch.save(contents(), CHECKPOINT)
                 note("saved.json", contents())
             dist.barrier()
     dist.destroy_process_group()
