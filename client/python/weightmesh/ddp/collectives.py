@@ -143,10 +143,9 @@ class Collectives:
         """Returns the selected bytes of each rank's `data`. `name` must be equal on all ranks."""
         call = _Call(name, CallSite(), needs_all_ranks=name != "barrier")
         may_estimate = self._agent.nnodes > 1 and not self._agent.plan.is_exact
-        # TRL gathers metrics in each step, only to log them.
+        # TRL gathers metrics in each step, only to log them. trl_logs.py combines the machines.
         if may_estimate and known_callers.feeds_training_log(call.site):
             call = call._replace(is_metric=True)
-            self._reports.on_local_metric()
         predicted, self._predicted = self._predicted, {}
         is_predictable = _PREDICTED_CALLER in call.site.functions
         # The prediction holds only if no other collective came in between, and if this rank now has

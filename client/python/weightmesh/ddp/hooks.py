@@ -56,6 +56,7 @@ def _install_all() -> None:
         save_hooks,
         sharding_hooks,
         token_counts,
+        trl_logs,
     )
     from . import distributed_checkpoint as checkpoint
     from .hub import FOLDER_VARIABLE
@@ -76,6 +77,8 @@ def _install_all() -> None:
     )
     for each in deal_transformers, best_model, token_counts:
         after_import("transformers.trainer", functools.partial(each.install, rank))
+    for name in trl_logs.TRAINERS:
+        after_import(name, functools.partial(trl_logs.install, rank))
     for package in "lightning.pytorch", "pytorch_lightning":
         after_import(
             f"{package}.trainer.trainer", functools.partial(resume_hooks.install_in_lightning, rank)
