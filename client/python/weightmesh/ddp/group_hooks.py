@@ -36,6 +36,7 @@ from .rank import Rank
 
 _WORK = internals.WORK.get()
 _DEFAULT_TIMEOUT = datetime.timedelta(minutes=30)  # PyTorch's default for gloo
+_SYNC_CHANNELS = 4  # NCCL takes up to 32 by itself
 # The collectives that get a hook. Those for Python objects call them, too. Each release of PyTorch
 # lacks some of them.
 _COLLECTIVES = (
@@ -152,6 +153,8 @@ def _hook_world(rank: Rank) -> None:
         ranks = list(agent.ranks_of(agent.node_rank))
         rank.machine_group = new_group(ranks, **supported(new_group, **options))
         if len(ranks) > 1:
+            if "nccl" in backend.lower():
+                options["pg_options"] = _options_for_few_channels() or options["pg_options"]
             rank.mesh_group = group = new_group(ranks, **supported(new_group, **options))
             add_gloo_group(group, ranks)
 
@@ -164,6 +167,15 @@ def _hook_world(rank: Rank) -> None:
             rank.models.forget_in_place()
             rank.machine_group = rank.mesh_group = None
         inner(group)
+
+
+def _options_for_few_channels() -> object:
+    """NCCL's buffers take GPU memory for each channel, and a sync's broadcasts need few of them."""
+    options = vars(dist)["ProcessGroupNCCL"].Options()
+    if not hasattr(options, "config"):  # before PyTorch 2.1
+        return None
+    options.config.max_ctas = _SYNC_CHANNELS
+    return options
 
 
 def _hook_new_groups(rank: Rank) -> None:
