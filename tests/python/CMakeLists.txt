@@ -11,7 +11,7 @@ weightmesh_python_tests(
   NEEDS module:numpy)
 weightmesh_python_tests(
   CI checkpoint_module ddp_edits ddp_scripts edits encoding getting_started global_step global_torch group saver_torch
-     loops master_weights module order outer_step_torch output_moments outside pitfalls readme regime replaced_weights resume_model resume_state
+     loops master_weights module order outer_step_torch output_moments outside overwriting pitfalls readme regime replaced_weights resume_model resume_state
      several_models shadows sickness slowness streaming_torch training updates whole_state
   LONG chaos ddp_faults examples launcher_findings launcher_torchrun tutorial undoing
   ALL chaos_accuracy libtorch
@@ -27,7 +27,7 @@ weightmesh_python_tests(CI brief checkpoint_shards ddp_sharded shards LONG ddp_s
 weightmesh_python_tests(LONG integrations_lightning NEEDS module:lightning)
 weightmesh_python_tests(CI ddp_fleet LONG ddp_dealing ALL ddp_dealing_sweep
   NEEDS module:lightning module:transformers module:accelerate)
-weightmesh_python_tests(LONG ddp_dealing_trl NEEDS module:trl module:datasets)
+weightmesh_python_tests(LONG ddp_dealing_trl ddp_trl NEEDS module:trl module:datasets)
 weightmesh_python_tests(CI ddp_transformers integrations_transformers mapped_weights
   NEEDS module:torch module:transformers module:accelerate)
 weightmesh_python_tests(ALL regime_models NEEDS module:torch module:transformers)

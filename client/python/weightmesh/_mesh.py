@@ -38,6 +38,10 @@ _log = logging.getLogger("weightmesh")
 # The meshes of this process, by thread, daemon and names.
 _meshes = weakref.WeakValueDictionary()
 
+# The ranks compare their verdicts on undone syncs once in so many steps.
+_VERDICT_STEPS = 8
+_RESCUE_PATH = "weightmesh-checkpoint.pt"  # for a Mesh without a checkpoint of its own
+
 # The values of weightmesh_options.allow_different_init.
 _INIT = {"equal": 0, "own": 1, "first": COPY_FIRST}
 # Such models need a transfer at each entry, which earlier releases do in another way.
@@ -157,6 +161,8 @@ class Mesh:
         self._steps, self._knows_step, resume, init, slow_link, options = self._weights.holders.on_first(lambda: given)
         is_sharded = self._weights.shard is not None
         checkpoint_options = self._weights.ranks.on_first(lambda: check_checkpoint_options(checkpoint, checkpoint_every, checkpoint_frozen, is_sharded))
+        self._rescue_path = checkpoint_options.path if checkpoint_options else _RESCUE_PATH
+        self._step_calls = 0
         start_over = self._weights.ranks.on_first(lambda: self._read_start_over(start_over, checkpoint_options))
         retire_checkpointers(checkpoint_options, self._weights.model)
         self._initial_model = None
@@ -277,7 +283,8 @@ class Mesh:
         tensor with one element. `weightmesh status` and the page show it, and it tells when local
         steps can begin.
 
-        Raises ValueError if the model has changed so that it does not fit the run any more.
+        Raises ValueError if the model has changed so that it does not fit the run any more. If the
+        script keeps undoing the syncs, it saves a checkpoint and raises RuntimeError.
         """
         return self._untraced_step(self, loss)
 
@@ -287,18 +294,37 @@ class Mesh:
             done = self._act(lambda: self._count_step(loss))
             self._events.publish_step(self._steps, max(self._training.run_steps, self._loops.stop or 0), self.replicas)
             self._checkpointer.after_step(in_loop=self._loops.stop is not None)
+        self._refuse_undone_syncs()
         return Round(done.round, done.segments, done.arrived, done.rejoined, done.wait_seconds)
 
     def _count_step(self, loss):
         self._state.watch()
         self._weights.watch()
-        moments = self._weights.moments
+        moments, undoing = self._weights.moments, self._weights.undoing
         if moments is not None:
             moments.measure()
+        if undoing is not None:
+            undoing.before_sync(self.local_steps)
         result = self._training.step(loss, self._loops.stop)
+        if undoing is not None:
+            undoing.after_sync()
         if moments is not None and not (result.rejoined or result.healed):
             moments.follow()
         return result
+
+    def _refuse_undone_syncs(self):
+        self._step_calls += 1
+        undoing, ranks = self._weights.undoing, self._weights.ranks
+        is_due = undoing is not None and self._step_calls % _VERDICT_STEPS == 0
+        if not is_due or not ranks.holds_on_any(bool(undoing.undone)):
+            return
+        names = next(filter(None, ranks.on_all(lambda: undoing.undone)))
+        self.save(self._rescue_path, average=False)
+        raise RuntimeError(
+            f"the script overwrites {names} in each step, as from master copies, so this replica "
+            f"learns nothing from the others there. Its checkpoint is in {self._rescue_path}. Update the "
+            "parameters in place, or give Mesh master_weights. Name in `local` what each replica is to keep"
+        )
 
     def until(self, stop: int, total: int | None = None) -> Iterator[int]:
         """Yields `steps` until the run has done `stop` steps: `for step in mesh.until(10_000)`.

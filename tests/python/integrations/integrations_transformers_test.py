@@ -9,6 +9,7 @@ exact average of all replicas. The *record of the course* is the sync planner's 
 
 import json
 import os
+import re
 import subprocess
 import sys
 import types
@@ -259,13 +260,14 @@ class Transformers(FrameworkTest, Endings, SharedFolders):
         found = self.scripted(mesh, {"num_train_epochs": 4}, callbacks=[Short()])
         self.assertEqual((found.state.global_step, mesh.agreed), (12, [12]))
 
-    def test_a_loop_that_cannot_be_extended_warns_of_its_early_end(self):
+    def test_a_loop_that_cannot_be_extended_saves_and_fails_at_its_early_end(self):
         donor = ScriptedMesh()
         self.scripted(donor, BY_EPOCH)
         foreign = mock.patch.object(EpochLoop, "lift_limit")
-        with foreign, self.assertLogs("weightmesh", "WARNING") as log:
+        with foreign, self.assertRaisesRegex(RuntimeError, "stopped at step 17 of 40") as raised:
             self.scripted(ScriptedMesh(donor=donor, rejoins={36: 13}), BY_EPOCH)
-        self.assertIn("stopped at step 17 of 40", log.output[0])
+        folder = re.search(r"model in (\S+)", str(raised.exception))[1]
+        self.assertIn("model.safetensors", os.listdir(folder))
 
     def test_it_agrees_for_later_callbacks_and_for_other_replicas(self):
         class Preempted(transformers.TrainerCallback):

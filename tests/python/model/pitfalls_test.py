@@ -23,7 +23,7 @@ def linear(value, dtype=torch.float32):
 
 
 class Precision(MeshTest):
-    def train_with_masters(self, tells_mesh):
+    def train_with_masters(self):
         """The optimizer makes its copies in its first step, and overwrites the parameters from them."""
         masters = {}
 
@@ -36,15 +36,10 @@ class Precision(MeshTest):
             return master.unique().item()
 
         models = [linear(0, torch.bfloat16), linear(1, torch.bfloat16)]
-        return self.train(models, work, init="own", master_weights=masters.get if tells_mesh else None)
+        return self.train(models, work, init="own", master_weights=masters.get)
 
     def test_master_weights_are_mixed_with_all_their_digits(self):
-        self.assertEqual(self.train_with_masters(True), [0.5 + 2**-9] * 2)
-
-    def test_master_weights_that_the_mesh_does_not_know_are_noticed(self):
-        with self.assertLogs("weightmesh") as logged:
-            self.train_with_masters(False)
-        self.assertEqual(sum("master_weights" in line for line in logged.output), 2)
+        self.assertEqual(self.train_with_masters(), [0.5 + 2**-9] * 2)
 
     def test_a_checkpoint_does_not_get_the_rounding_error_of_the_old_weights(self):
         def work(mesh, model):

@@ -62,7 +62,7 @@ class ModuleWeights(Weights):
                 raise ValueError(f"local names {pattern!r}, and the model has no such tensor or submodule")
         self.optimizers = Optimizers(module, master_weights is not None)
         self._find_master = master_weights
-        self._undoing, self._outside, self._steps = Undoing(), UnsyncedChanges(module), 0
+        self.undoing, self._outside, self._steps = Undoing(), UnsyncedChanges(module), 0
         self._loads = LoadTracker()
         self._includes_frozen = frozen
         self._first_names = {name for name, _ in module.named_parameters()}
@@ -231,13 +231,15 @@ class ModuleWeights(Weights):
             for k, value in enumerate(self._values):
                 self._place(k, value, masters[k])
             self.optimizers.note_masters(masters)
-            self._undoing.watch([v for v, master in zip(self._values, masters) if master is None])
+            if self.undoing is not None:
+                rows = zip(self._names, self._owners, self._values, masters)
+                plain = {name: v for name, owner, v, master in rows if owner.requires_grad and master is None}
+                self.undoing.watch(plain)
             addresses[: len(places[0])] = places[0]
             for k, copy in self._copies.items():
                 addresses[k] = copy.data_ptr()
             self._places, self._samples = places, None
             self._raise_versions = _version_raiser(self._values)
-        self._undoing.before_mix()
         self._untrained[: len(self._owners)] = [
             self.is_idle or not value.requires_grad for value in self._owners
         ]
@@ -359,7 +361,6 @@ class ModuleWeights(Weights):
     def store(self) -> None:
         super().store()
         self._copies.store(self._written_pieces())
-        self._undoing.after_mix()
         # In a GAN the generator's backward pass follows the other optimizer's step, and so this one.
         if not (self.optimizers.are_several or self.allows_open_graphs):
             self._raise_versions()

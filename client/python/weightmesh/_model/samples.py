@@ -7,7 +7,8 @@ arrays are arrays. Either library may be missing.
 
 from __future__ import annotations
 
-from typing import Any, Hashable, Sequence
+import itertools
+from typing import Any, Container, Hashable, Sequence
 
 from .._types import Array
 
@@ -41,6 +42,15 @@ class Samples:
 
         # Without `out`, autocast refuses to concatenate tensors of the other half-precision type.
         return [torch.cat(views, out=views[0].new_empty(0)) for views in self._views]
+
+    def put(self, taken: Sequence[Any], owners: Container[int]) -> None:
+        """Writes a result of `take` back into those tensors whose index is in `owners`."""
+        parts = (
+            x for views, each in zip(self._views, taken) for x in each.split(list(map(len, views)))
+        )
+        for k, view, part in zip(self._sizes, itertools.chain(*self._views), parts):
+            if k in owners:
+                view.data.copy_(part)
 
 
 def are_equal(first: Sequence[Array], second: Sequence[Array]) -> bool:

@@ -1,52 +1,78 @@
-"""Notices an optimizer that overwrites the mixed weights from master weights of its own."""
+"""Finds out that a script with a Mesh overwrites the syncs of a tensor from a copy of it.
+
+The replica then learns nothing from the others about that tensor. undone_syncs.py judges the
+samples. Comparing them waits for the GPU, so they are taken only in a few *watches*, each long
+enough for every tensor to be synced twice. A watch goes on while a tensor is under suspicion.
+
+Training on other data may also pull a sync back. To tell the two apart, the judge must see a step
+without a sync, which gossip never has. So after a sync that seems undone, the next one is
+*withheld* from the few sampled elements of that tensor.
+"""
+
 from __future__ import annotations
 
-import logging
-import math
+from typing import Mapping, NamedTuple
 
 import torch
 
-_log = logging.getLogger("weightmesh")
+from .samples import Samples
+from .undone_syncs import UndoneSyncs
+from .unmixed import list_names
 
-_SAMPLES = 4096
-# A mix is undone if less than this share of its squared length is left at the next exchange.
-_LEFT_MAX = 0.1
-_TIMES = 5  # in a row
+_WATCH_STEPS_MIN = 8
+# The pause between two watches doubles each time, up to this multiple of their length.
+_REST_WATCHES_MAX = 16
+
+
+class _Sample(NamedTuple):
+    values: torch.Tensor
+    owners: torch.Tensor
 
 
 class Undoing:
-    """Follows some values of the largest half-precision tensor from one exchange to the next."""
+    """In each step the Mesh calls `before_sync` and then `after_sync`."""
 
-    def __init__(self):
-        self._sample = self._before = self._mixed = None
-        self._times = 0
+    def __init__(self) -> None:
+        self.undone = ""  # the result: the names of such tensors
+        self._tensors: Mapping[str, torch.Tensor] = {}
+        self._samples: Samples | None = None
+        self._judge: UndoneSyncs | None = None  # during a watch
+        self._before: list[torch.Tensor] = []
+        self._steps_left = 0  # of the present watch or rest
+        self._rest_watches = 1
 
-    def watch(self, tensors) -> None:
-        halves = [value for value in tensors if value.dtype in (torch.bfloat16, torch.float16)]
-        self._sample = None
-        if halves and self._times < _TIMES:
-            sample = max(halves, key=torch.numel).detach()
-            while sample.dim() > 1 and sample[0].numel() > _SAMPLES:
-                sample = sample[0]
-            self._sample = sample[:: sample.numel() // _SAMPLES + 1] if sample.dim() else sample
+    def watch(self, tensors: Mapping[str, torch.Tensor]) -> None:
+        """Call it whenever the memory of the trained tensors has changed."""
+        self._tensors, self._samples, self._before = tensors, None, []
 
-    def before_mix(self) -> None:
-        if self._sample is None:
+    def before_sync(self, local_steps: int) -> None:
+        self._steps_left -= 1
+        if self._steps_left < 0 and not (self._judge and self._judge.has_doubts()):
+            self._judge = None if self._judge else UndoneSyncs(trusts_exact_returns=False)
+            self._steps_left = max(3 * local_steps, _WATCH_STEPS_MIN)
+            if not self._judge:
+                self._steps_left *= self._rest_watches
+                self._rest_watches = min(2 * self._rest_watches, _REST_WATCHES_MAX)
+        if self._judge and self._tensors:
+            self._samples = self._samples or Samples(list(self._tensors.values()))
+            self._before = self._samples.take()
+
+    def after_sync(self) -> None:
+        taken, self._before = self._before, []
+        if not taken or self._judge is None or self._samples is None:
             return
-        now = self._sample.float()
-        if self._mixed is not None and (now.shape, now.device) == (self._before.shape, self._before.device):
-            left = float((now - self._before).square().sum() / self._mixed)  # one wait for a GPU
-            if math.isfinite(left):  # otherwise nothing was mixed
-                self._times = self._times + 1 if left < _LEFT_MAX else 0
-        self._mixed = None
-        self._before = now
-        if self._times == _TIMES:
-            self._sample = None
-            _log.warning(
-                "the optimizer undoes what the mesh mixes, so this replica learns nothing from the "
-                "others. If it keeps float32 copies of the parameters, give Mesh master_weights"
-            )
+        owners = torch.tensor(self._samples.owners(), device="cpu")
+        before, after = _joined(taken), _joined(self._samples.take())
+        self._judge.on_step(_Sample(before, owners))
+        withheld = self._judge.seemingly_undone() & (after != before)
+        if withheld.any():
+            self._samples.put(taken, set(owners[withheld].tolist()))
+            after = _joined(self._samples.take())
+        self._judge.on_sync(_Sample(before, owners), _Sample(after, owners))
+        if self._judge.wants_vote():
+            suspects = {int(owners[x.position]) for x in self._judge.report() if x.is_trained}
+            self.undone = list_names([x for k, x in enumerate(self._tensors) if k in suspects])
 
-    def after_mix(self) -> None:
-        if self._sample is not None:
-            self._mixed = (self._sample - self._before).square().sum()
+
+def _joined(parts: list[torch.Tensor]) -> torch.Tensor:
+    return torch.cat([each.cpu().double() for each in parts]).nan_to_num(0, 0, 0)

@@ -63,6 +63,7 @@ class Weights:
     device_mesh = None  # likewise, the model's DeviceMesh
     optimizers = None  # the Optimizers of a PyTorch module
     moments = None  # the Moments, with Mesh(share_moments=True)
+    undoing = None  # the Undoing of a PyTorch module
     output_moments = None  # the OutputMoments of a PyTorch module
     has_unmixed = False  # there are buffers or frozen parameters that are only copied
     has_host_copies = False  # the library works on copies in host memory; equal on all holders

@@ -161,6 +161,7 @@ class Replica(Mesh):
             weights = GroupWeights(model, frozen, masters, local, group)
         else:
             weights = ModuleWeights(model, frozen, masters, local)
+        weights.undoing = None  # the ranks judge that together, in their votes
         if os.environ.get(_GPU_COPIES_VARIABLE) != "1":  # the script may fill its GPU
             weights.keep_copies_on_host()
         return weights

@@ -255,7 +255,8 @@ class TrainingRun:
             raise
         watch.after_sync()
         if self._agent.nnodes > 1:
-            has_edited = watch.edits > self._edits_at_last_sync
-            may_have_undone = has_edited or self._models.has_third_party_optimizer()
-            self._undone_syncs.on_sync(before, watch.baseline, may_have_undone)
+            # PyTorch's own optimizers add to the weights, so they cannot undo a sync.
+            if watch.edits > self._edits_at_last_sync or self._models.has_third_party_optimizer():
+                self._undone_syncs.on_step(before)
+            self._undone_syncs.on_sync(before, watch.baseline)
             self._edits_at_last_sync = watch.edits

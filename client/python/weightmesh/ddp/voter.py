@@ -21,7 +21,8 @@ from __future__ import annotations
 import time
 from typing import Callable, NamedTuple
 
-from . import module_sync, undone_syncs
+from .._model import undone_syncs
+from . import module_sync
 from .access_patterns import Access, AccessPatterns
 from .agent_client import AgentClient
 from .call_site import CallSite
@@ -112,7 +113,7 @@ class Voter:
         self.on_deal_reports: Callable[[list[str]], None] = lambda reports: None
         # And they carry the evidence of a script that undoes the syncs. If that is certain, all
         # ranks must refuse the script at this step, which none of them had reached.
-        self.undone_syncs = undone_syncs.UndoneSyncs()
+        self.undone_syncs = undone_syncs.UndoneSyncs(trusts_exact_returns=True)
         self.refusal_step: int | None = None
 
     @property
@@ -147,6 +148,12 @@ class Voter:
         if obstacle in (_TOO_MANY, AT_DIFFERENT_LINES, STILL_DIFFERENT):
             return True
         return obstacle != RANKS_HAVE_GONE_ON and self._all_refused_step == self._passes.step
+
+    def has_swapped(self) -> bool:
+        """Whether this rank's model may hold other weights than those that it trains."""
+        watch = self._equalizer.watch
+        edit = watch.edit(watch.sample())
+        return edit.may_be_swap(watch.lasting.usual, watch.lasting.update_distance())
 
     def hold_vote(self, has_reset: bool = False) -> None:
         """Makes all ranks exchange their votes, and so their Proposals, without a request.

@@ -15,8 +15,8 @@ the run of a loaded checkpoint whose weights our run has replaced.
 
 from __future__ import annotations
 
-import logging
-from typing import Any, Sized
+import os
+from typing import Any, NoReturn, Sized
 
 import torch
 import transformers
@@ -30,7 +30,7 @@ from ._transformers_epochs import EpochLoop
 from ._transformers_progress import Progress
 from ._transformers_saver import RECORD, Saver
 
-_log = logging.getLogger("weightmesh")
+_UNFINISHED = "weightmesh-unfinished"  # a folder for the model of a training that ends too early
 
 
 class Training(transformers.TrainerCallback):
@@ -96,7 +96,7 @@ class Training(transformers.TrainerCallback):
         try:
             has_run_ended = self._has_run_ended()
             if self._progress.has_gone_back and not self._trainer.control.should_training_stop:
-                self._warn_of_early_end()
+                self._fail_at_early_end()
             if self._args.load_best_model_at_end and has_run_ended and self._replica.has_averaged:
                 self._saver.take_best()
             if self._replica.stop_handler.is_signalled():
@@ -257,13 +257,13 @@ class Training(transformers.TrainerCallback):
         if not self._is_cut_short:
             self._saver.remove_all_but_best()
 
-    def _warn_of_early_end(self) -> None:
+    def _fail_at_early_end(self) -> NoReturn:
         """Only a loop that EpochLoop cannot extend ends without `should_training_stop`."""
-        _log.warning(
-            "this replica has stopped at step %d of %d, so its model is not the final one. It had "
-            "gone back to the others' step, and the training loop of %s cannot be extended. To "
-            "finish, pass its last checkpoint as resume_from_checkpoint",
-            self._state.global_step,
-            self._state.max_steps,
-            type(self._trainer).__name__,
+        state, folder = self._state, os.path.join(self._args.output_dir, _UNFINISHED)
+        self._trainer.save_model(folder)
+        raise RuntimeError(
+            f"this replica has stopped at step {state.global_step} of {state.max_steps}, so its "
+            f"model in {folder} is not the final one. It had gone back to the others' step, and "
+            f"the training loop of {type(self._trainer).__name__} cannot be extended. To finish, "
+            "pass its last checkpoint as resume_from_checkpoint"
         )

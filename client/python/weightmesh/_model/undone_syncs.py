@@ -1,32 +1,29 @@
 """UndoneSyncs: notices a script that overwrites the syncs of a tensor from a copy of it.
 
-Under `weightmesh run --ddp` a *sync* adds the other machines' training to this machine's weights.
-A script may update a copy of a parameter, and assign that to the parameter in each step. Each
-machine then trains that tensor alone. master_copies.py finds such copies in an optimizer's
-parameter groups, but a script can keep them anywhere. So this class looks at the effect, element
-by element:
+A *sync* adds the other machines' training to this machine's weights. A script may update a copy of
+a parameter, and assign that to the parameter in each step. Each machine then trains that tensor
+alone. A script can keep such copies anywhere, so this class looks at the effect, element by
+element:
 
     before the sync   after it   one step later
          0.500          0.520        0.521        kept
          0.500          0.520        0.501        undone
 
 A tensor whose syncs are undone again and again is a *suspect*. That alone does no harm: a script
-may hold some elements at the same values on all machines. So the ranks exchange their suspects in
-each vote, and are certain only if the script keeps the machines apart.
+may hold some elements at the same values on all machines. So under `--ddp` the ranks exchange their
+suspects in each vote, and are certain only if the script keeps the machines apart.
 
-The caller passes samples of the weights to `on_sync` in each step. It holds a vote if `wants_vote`,
-and passes each rank's `report` to `keep_machines_apart`.
+In each step the caller passes samples of the weights to `on_step`, and then to `on_sync`. It holds
+a vote if `wants_vote`, and passes each rank's `report` to `keep_machines_apart`.
 """
 
 from __future__ import annotations
 
 import collections
 import math
-from typing import Iterable, NamedTuple, Sequence
+from typing import Iterable, NamedTuple, Protocol, Sequence
 
 import torch
-
-from .weight_sample import WeightSample
 
 # An element is undone if the sync has moved it so many times as far as is left a step later, and
 # as a step without a sync moves it. Training that just pulls the other way fails the second test.
@@ -41,6 +38,17 @@ _ELEMENTS_MIN = 16
 _REPORTED_ELEMENTS_MAX = 256
 
 
+class Sample(Protocol):
+    """A few elements of each trained tensor, on the host."""
+
+    @property
+    def values(self) -> torch.Tensor: ...
+
+    @property
+    def owners(self) -> torch.Tensor:
+        """For each element, the index of its tensor."""
+
+
 class Undone(NamedTuple):
     """One element of a suspect, at its last undone sync."""
 
@@ -51,10 +59,16 @@ class Undone(NamedTuple):
 
 
 class UndoneSyncs:
-    """The evidence on one rank."""
+    """The evidence on one rank.
 
-    def __init__(self) -> None:
-        self._last_sync: tuple[WeightSample, WeightSample] | None = None  # before and after it
+    Training can bring a half-precision element back exactly. So only a caller that knows of the
+    script's own writes `trusts_exact_returns`, and then needs no step without a sync.
+    """
+
+    def __init__(self, trusts_exact_returns: bool) -> None:
+        self._trusts_exact_returns = trusts_exact_returns
+        self._seemingly_undone = torch.tensor(False, device="cpu")
+        self._last_sync: tuple[Sample, Sample] | None = None  # before and after it
         # How far each element has moved in the last step; infinite if that had a sync.
         self._step_sizes = torch.empty(0, device="cpu")
         self._syncs_for_vote = 2 * _SUSPICIOUS_SYNCS
@@ -63,16 +77,23 @@ class UndoneSyncs:
         self._undone: dict[int, list[Undone]] = {}
         self._trained: set[int] = set()
 
-    def on_sync(self, before: WeightSample, after: WeightSample, may_have_undone: bool) -> None:
-        """Takes the weights around this step's sync, which may have changed nothing.
-
-        `may_have_undone` is false if only PyTorch's own optimizers have changed the weights since
-        the last call. They add to the weights, so only a steep loss can have taken a sync back.
-        """
-        last, self._last_sync = self._last_sync, (before, after)
+    def on_step(self, now: Sample) -> None:
+        """Takes the weights after a step. The call may be left out if that has undone nothing."""
+        self._seemingly_undone = torch.tensor(False, device="cpu")
         # The lengths differ if a parameter was resized.
-        if may_have_undone and last is not None and len(before.values) == len(last[0].values):
-            self._compare(last[0].values, last[1].values, before.values, _tensors_of(before))
+        if (last := self._last_sync) is not None and len(now.values) == len(last[0].values):
+            self._compare(last[0].values, last[1].values, now.values, _tensors_of(now))
+
+    def on_sync(self, before: Sample, after: Sample) -> None:
+        """Takes the weights around this step's sync, which may have changed nothing."""
+        self._last_sync = before, after
+
+    def seemingly_undone(self) -> torch.Tensor:
+        """Marks the elements of the tensors that the last step has brought back, by any cause."""
+        return self._seemingly_undone
+
+    def has_doubts(self) -> bool:
+        return any(count for k, count in self._excess.items() if k in self._trained)
 
     def wants_vote(self) -> bool:
         """Says so ever more rarely, because the suspects may be harmless."""
@@ -91,14 +112,16 @@ class UndoneSyncs:
         if len(self._step_sizes) != len(now):
             self._step_sizes = torch.full_like(now, math.inf)
         change, left = (synced - old).abs(), (now - old).abs()
-        # No training brings an element back exactly, so the size of its steps does not matter then.
-        noise = left.maximum(self._step_sizes).masked_fill(left == 0, 0)
+        noise = left.maximum(self._step_sizes)
+        if self._trusts_exact_returns:
+            noise.masked_fill_(left == 0, 0)
         self._step_sizes = left.masked_fill(change > 0, math.inf)
         is_changed = (change > 0) & ~_is_pinned(now)
         is_undone = is_changed & (change > _RATIO_MIN * noise)
-        changed, undone, moved = (
-            tensors.bincount(each.double()).tolist() for each in (is_changed, is_undone, left > 0)
-        )
+        is_back = is_changed & (change > _RATIO_MIN * left)
+        counts = [tensors.bincount(x.double()) for x in (is_changed, is_back, is_undone, left > 0)]
+        self._seemingly_undone = (counts[1] > _SHARE_MIN * counts[0])[tensors]
+        changed, _, undone, moved = (each.tolist() for each in counts)
         for k in (k for k, count in enumerate(changed) if count >= _ELEMENTS_MIN / 2):
             if moved[k]:
                 self._trained.add(k)
@@ -124,7 +147,7 @@ def _are_apart(alike: list[Undone]) -> bool:
     return any(are_trained) and _RATIO_MIN * (max(values) - min(values)) > max(changes)
 
 
-def _tensors_of(sample: WeightSample) -> torch.Tensor:
+def _tensors_of(sample: Sample) -> torch.Tensor:
     """For each element, a number for its tensor. All small tensors get 0."""
     is_small = sample.owners.bincount()[sample.owners] < _ELEMENTS_MIN
     return (sample.owners + 1).masked_fill(is_small, 0)
