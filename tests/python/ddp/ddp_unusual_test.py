@@ -73,8 +73,18 @@ class Unusual(DdpTest):
         self.assert_healthy(self.ddp(*options, UNUSUAL, "evaluates_twice_after_a_resume"))
         self.assert_equal_on([0, 1, 2], "evaluated")
 
-    def test_a_save_without_an_average_is_reported(self):
-        names = "saves_an_early_copy", "saves_on_a_thread", "waits_for_a_file"
+    def test_a_last_save_without_an_average_fails_the_job(self):
+        reasons = {"saves_an_early_copy": "copied them earlier", "waits_for_a_file": "not come"}
+        reasons |= {"saves_on_a_thread": "another thread", "saves_beside_a_swap": "has swapped"}
+        for name, reason in reasons.items():
+            with self.subTest(name):
+                launch = self.ddp("--local=2", "--nproc-per-node=2", UNUSUAL, name)
+                self.assert_ends(launch, 1)
+                self.assertRegex(launch.errors(), f"the last checkpoint lacks .*{reason}")
+                (self.folder / RESCUED).unlink()
+
+    def test_an_earlier_save_without_an_average_is_only_reported(self):
+        names = "saves_an_early_copy", "saves_on_a_thread", "waits_for_a_file", "saves_properly"
         self.assert_ends(launch := self.ddp("--local=2", "--nproc-per-node=2", UNUSUAL, *names), 0)
         for reason in "copied them earlier", "another thread", "have not come":
             self.assertRegex(launch.errors(), rf"the save at unusual_scripts.py:\d+ .*{reason}")

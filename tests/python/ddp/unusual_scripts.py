@@ -271,6 +271,20 @@ def saves_an_early_copy():
     torch.save([unseen(each).clone() for each in model.parameters()], f"copy{RANK}.pt")
 
 
+def saves_properly():
+    torch.save(trained_counter().state_dict(), f"proper{RANK}.pt")
+
+
+def saves_beside_a_swap():
+    """The last machine ends with other weights, so the final average is impossible."""
+    model = trained_counter()
+    if RANK >= SIZE // 2:
+        model.module.weight.data = torch.full([SIZE], 500.0)
+    dist.destroy_process_group()
+    if RANK == 0:
+        torch.save(model.state_dict(), "final.pt")
+
+
 def saves_on_a_thread():
     """Another thread cannot wait for an average, which must cause a warning."""
     model = trained_counter()

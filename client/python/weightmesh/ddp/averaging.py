@@ -90,9 +90,20 @@ class Averager:
         if is_hint or (self.has_averaged and not self.voter.concerns_all(obstacle)):
             return ""
         if obstacle:
-            place = f"{access.value} at {site}" if site.frames else access.value
-            self._reports.on_missed_average(place, obstacle)
+            self._report(access, site, obstacle)
         return obstacle
+
+    def _report(self, access: Access, site: CallSite, obstacle: str) -> None:
+        place = f"{access.value} at {site}" if site.frames else access.value
+        message = self._reports.on_missed_average(place, obstacle)
+        # Weights that this rank has swapped in are the script's own, and ranks that have gone on
+        # have nothing to add.
+        if obstacle == RANKS_HAVE_GONE_ON or self.voter.has_swapped():
+            return
+        if access == Access.SAVE:
+            self._reports.missed_by_present_save = message
+        elif access == Access.END:
+            self._reports.missed_final_average = message
 
     def on_follower_access(self, access: Access, followers: list[Follower]) -> None:
         """Averages these modules, which follow the model, if they have changed."""
@@ -121,7 +132,11 @@ class Averager:
         """
         self._patterns.on_save(since_update=0)
         if holds_live_weights and self._equalizer.averaged_step != self._passes.step:
-            self._reports.on_missed_average(f"{Access.SAVE.value} at {CallSite()}", _OTHER_THREAD)
+            self.on_save_of_own_weights(_OTHER_THREAD)
+
+    def on_save_of_own_weights(self, reason: str) -> None:
+        place = f"{Access.SAVE.value} at {CallSite()}"
+        self._reports.missed_by_present_save = self._reports.on_missed_average(place, reason)
 
     def average(self) -> None:
         """Averages for this package's own saves and copies."""

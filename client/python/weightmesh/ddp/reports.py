@@ -48,6 +48,10 @@ class Reports:
         self._absent: set[int] = set()  # the ranks whose loss has been reported
         self._began = math.inf  # the time at which the training began
         self._named: set[str] = set()  # the messages and places that have been printed
+        # These three are messages about live weights that have had no average, or empty.
+        self.missed_final_average = ""  # it concerns each save after the run
+        self.missed_by_present_save = ""
+        self.missed_by_last_checkpoint = ""  # a script that ends with this has failed
 
     def on_training_start(self) -> None:
         self._began = min(self._began, time.monotonic())
@@ -75,25 +79,18 @@ class Reports:
                 "this an error"
             )
 
-    def on_local_metric(self) -> None:
-        """A gather of TRL's training metrics has stayed within this machine."""
-        self.say_once(
-            "TRL's training metrics are estimated from this machine's batches, so that no step "
-            "waits for the link. All evaluations are exact, and with --exact-collectives the "
-            "metrics are too"
-        )
-
     def say_once(self, text: str) -> None:
         if text not in self._named:
             self._named.add(text)
             log(text)
 
-    def on_missed_average(self, place: str, reason: str) -> None:
-        """The script reads its weights at `place` without an average. Any rank may report that."""
+    def on_missed_average(self, place: str, reason: str) -> str:
+        """Any rank may report that it reads its weights without an average. Returns the message."""
         text = f"{place} uses this machine's own weights instead of the average, because {reason}"
         if text not in self._named:
             self._named.add(text)
             _once.say_exactly(text)
+        return text
 
     def on_uneven_steps(self, place: str, fewest: int, most: int) -> None:
         """The ranks have met in a collective with different step counts."""

@@ -211,6 +211,7 @@ class RunLifecycle:
         if not deals:
             self.dealing.forget()
         self.collectives.stop_recording()
+        self._reports.missed_final_average = ""
         self._reports.on_training_start()
         atexit.unregister(self._at_exit)
         atexit.register(self._at_exit)  # it runs before the handlers of the Mesh and of frameworks
@@ -248,6 +249,7 @@ class RunLifecycle:
         try:
             self.end()
             self._reports.on_exit()
+            self._check_last_checkpoint()
             if self._agent.node_rank > 0 and not (self._is_stopped or self._has_failed()):
                 self._rescue.outlast_rank_0()
         except (Exception, Refusal) as error:  # Python would print it, and exit with 0
@@ -258,6 +260,13 @@ class RunLifecycle:
             pass  # the agent has ended, and says why
         with self._passes.internal():
             self._rescue.save_if_told()  # a machine may be lost after the run, too
+
+    def _check_last_checkpoint(self) -> None:
+        """A checkpoint without an average will do for a resume, but not as the job's result."""
+        if (missed := self._reports.missed_by_last_checkpoint) and not self._has_failed():
+            with self._passes.internal():
+                self._rescue.save_before_error()
+            raise RuntimeError(f"the last checkpoint lacks other machines' training: {missed}")
 
     def _save_before_error(self) -> None:
         """Averages if that is still possible, and writes the model to the rescue file."""

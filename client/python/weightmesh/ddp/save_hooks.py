@@ -26,7 +26,6 @@ import torch
 from .._state.encoding import is_plain_tensor
 from .._state.values import local_part
 from .access_patterns import Access
-from .call_site import CallSite
 from .models import share_memory
 from .patching import Function, around, by_name
 from .rank import Rank
@@ -77,6 +76,7 @@ def after_save(rank: Rank, content: object, target: object) -> None:
     saved = sum(each.numel() for each in _tensors_in(content, _DEPTH_MAX) if each.shape in sizes)
     if has_optimizer or saved * _FILES_OF_A_MODEL_MAX > sum(sizes.values()):
         rank.files.on_save(target, has_optimizer)
+        rank.reports.missed_by_last_checkpoint = rank.reports.missed_by_present_save
     elif isinstance(target, (str, os.PathLike)):
         # It may still belong to a checkpoint, and the audit hook has not seen it being opened.
         rank.files.on_write(os.path.abspath(target))
@@ -99,6 +99,7 @@ def before_save(rank: Rank, content: object) -> bool:
 
     If the script saves a copy that it has taken before the average, the user is warned.
     """
+    rank.reports.missed_by_present_save = "" if rank.run else rank.reports.missed_final_average
     # On the main thread, a save from within a backward pass or from weightmesh itself is left
     # alone.
     if (run := rank.run) is None or (rank.is_own_thread() and not rank.is_in_script()):
@@ -125,7 +126,7 @@ def before_save(rank: Rank, content: object) -> bool:
     # If the average has changed the weights, an earlier copy no longer equals them.
     if copies and not _is_copy(copies[0], largest):
         reason = "the script has copied them earlier. Call model.eval() before that"
-        rank.reports.on_missed_average(f"{Access.SAVE.value} at {CallSite()}", reason)
+        run.averager.on_save_of_own_weights(reason)
     return True
 
 

@@ -40,6 +40,7 @@ _HARMLESS = re.compile(
     r"|% of the time|waits (for|until)|synced too rarely|sets the pace|slower than"
 )
 _MISSED_AVERAGE = re.compile(r".* at train\.py:(\d+) uses this machine's own weights (.*)")
+_LAST_CHECKPOINT = "the last checkpoint lacks"
 # Lost training leaves a tally near 0. The outer optimizer usually raises it above the plain mean.
 _TALLY_SHARE_MIN = 0.3
 # Training that a reset has discarded may leave this share of the largest tally.
@@ -55,6 +56,11 @@ def check_right(script, job, reference):
 
     `job` may be the reference itself, which shows that these checks hold under real DDP.
     """
+    missed = _allowed_missed_averages(script, job)
+    # The job must fail if such a pattern has cost its last checkpoint the average.
+    if job.code == 1 and any(_LAST_CHECKPOINT in line for line in missed):
+        yield from _check_sequence(job, reference, zip)
+        return
     if job.code != 0:
         yield "hang" if job.code is None else "exit code", job.describe_end()
         return
@@ -63,7 +69,6 @@ def check_right(script, job, reference):
         return
     broadcasts = script.has("buffers", "broadcast")
     first_step = next(_place(each) for each in job.events[0] if each["kind"] == "training")
-    missed = _allowed_missed_averages(script, job)
     for own, expected in zip(_by_place(job), _by_place(reference)):
         _annotate(own, missed_lines=missed.values())
         yield from _check_equal_ranks(own, expected, job is not reference and broadcasts)
