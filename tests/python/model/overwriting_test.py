@@ -1,5 +1,6 @@
 """Tests that Mesh saves and stops a script which overwrites the syncs of a tensor, and no other."""
 
+import threading
 import time
 import unittest
 
@@ -15,7 +16,7 @@ ENGINES = {}, {"mode": "overlap"}, {"local_steps": "auto"}, {"local_steps": 4}
 class Overwriting(MeshTest):
     def run_pair(self, new_update, dtype, steps, options):
         """Each replica is drawn to a target of its own. Returns their errors, or None."""
-        folder = self.new_folder()
+        folder, has_failed = self.new_folder(), threading.Event()
 
         def work(mesh, model):
             draw = torch.Generator().manual_seed(int(mesh.replica_name[1]))
@@ -26,7 +27,10 @@ class Overwriting(MeshTest):
                     update(target)
                     time.sleep(0.002)
                     mesh.step()
+                    if has_failed.is_set():
+                        return None
             except RuntimeError as error:
+                has_failed.set()
                 return str(error)
 
         def new_model():
