@@ -12,7 +12,8 @@ VARIABLE = "WEIGHTMESH_REGIME"  # set by `weightmesh run --regime`
 NUMBERS = {"adaptive": 1, "pretraining": 2, "fine-tuning": 3}  # the values of weightmesh_regime
 _EFFECTS = {
     "adaptive": "only matrices that move too far for fine-tuning are orthogonalized",
-    "pretraining": "the steps of matrices and embeddings are orthogonalized",
+    "pretraining": "the steps of matrices and embeddings are orthogonalized, and Adam's beta2 is "
+    "raised for an output layer of tokens",
     "fine-tuning": "no step is orthogonalized",
 }
 

@@ -2,7 +2,7 @@
 //
 // Orthogonalizing an update levels its singular values, and keeps its norm. The result advances
 // less along the update than the update itself does. In pretraining, a *gain* makes up for that if
-// the learning rate is what limits the training.
+// the learning rate is what limits the training, and so does a part of the plain step.
 #include <gtest/gtest.h>
 
 #include <cmath>
@@ -18,9 +18,8 @@ namespace {
 constexpr uint32_t kSide = 16;
 constexpr double kNoise = 1.21;       // enough disagreement that the whole step is orthogonalized
 constexpr double kMemorySteps = 1e9;  // keeps the momentum too small to add to the step
-// Values of the weights. An update, whose root mean square is 0.4, changes them by 40 %, by 2 %,
-// and hardly at all.
-constexpr float kSmallWeight = 1;
+// Values of the weights. An update, whose root mean square is 0.4, changes them by 2 %, and
+// hardly at all.
 constexpr float kUsualWeight = 20;
 constexpr float kLargeWeight = 1e6;
 
@@ -79,31 +78,32 @@ void ExpectFullGain(const Ratios& step) {
   EXPECT_NEAR(step.advance, 1, 1e-4);
 }
 
-TEST(OrthogonalGain, AMatrixThatKeepsItsDirectionAdvancesAsFarAsThePlainStep) {
+TEST(OrthogonalGain, ANewMatrixAlsoGetsHalfOfThePlainStepUntilItChangesItsDirection) {
   Matrix matrix(Regime::kPretraining, kUsualWeight);
-  ExpectNoGain(matrix.Sync(/*shift=*/0));  // it has no earlier direction yet
-  ExpectFullGain(matrix.Sync(/*shift=*/0));
-}
-
-TEST(OrthogonalGain, EndsWhenTheMatrixChangesItsDirection) {
-  Matrix matrix(Regime::kPretraining, kUsualWeight);
-  for (int sync = 0; sync < 3; ++sync) matrix.Sync(/*shift=*/0);
-  for (uint32_t shift = 1; shift < 4; ++shift) ExpectNoGain(matrix.Sync(shift));
-}
-
-TEST(OrthogonalGain, AMatrixThatMovesFarInEachSyncGetsNone) {
-  Matrix matrix(Regime::kPretraining, kSmallWeight);
-  for (int sync = 0; sync < 3; ++sync) ExpectNoGain(matrix.Sync(/*shift=*/0));
+  std::vector<Ratios> drifting;
+  drifting.reserve(3);
+  for (int sync = 0; sync < 3; ++sync) drifting.push_back(matrix.Sync(/*shift=*/0));
+  for (uint32_t shift = 1; shift < 4; ++shift) {
+    const Ratios turning = matrix.Sync(shift);
+    ExpectNoGain(turning);
+    for (const Ratios& each : drifting) EXPECT_NEAR(each.advance, turning.advance + 0.5, 1e-4);
+  }
 }
 
 TEST(OrthogonalGain, AMatrixThatChangesSlowlyGetsItInAnyDirection) {
   Matrix matrix(Regime::kPretraining, kLargeWeight);
-  for (uint32_t shift = 0; shift < 3; ++shift) ExpectFullGain(matrix.Sync(shift));
+  matrix.Sync(/*shift=*/0);
+  for (uint32_t shift = 1; shift < 4; ++shift) ExpectFullGain(matrix.Sync(shift));
 }
 
-TEST(OrthogonalGain, AnOutputLayerGetsNoneForKeepingItsDirection) {
-  Matrix table(Regime::kPretraining, kUsualWeight, /*is_table=*/true);
-  for (int sync = 0; sync < 3; ++sync) ExpectNoGain(table.Sync(/*shift=*/0));
+TEST(OrthogonalGain, TheDirectionOfAnOutputLayerCountsOnlyIfItChangesSlowly) {
+  Matrix fast(Regime::kPretraining, kUsualWeight, /*is_table=*/true);
+  Matrix slow(Regime::kPretraining, kLargeWeight, /*is_table=*/true);
+  fast.Sync(/*shift=*/0);  // shows its speed
+  for (int sync = 0; sync < 3; ++sync) {
+    ExpectNoGain(fast.Sync(/*shift=*/0));
+    EXPECT_NEAR(slow.Sync(/*shift=*/0).advance, 1.5, 1e-4);
+  }
 }
 
 TEST(OrthogonalGain, TheAdaptiveRegimeHasNone) {

@@ -3,10 +3,12 @@
 //
 //   noise      r = mean norm of the updates / norm of a, which is 1 if they agree
 //   direction  p = √r·a + 1.5·(r - 1)·m
-//   step       w·g·O(p) + (1 - w)·p, where O orthogonalizes as in Muon
+//   step       w·(g·O(p) + d·p/2) + (1 - w)·p, where O orthogonalizes as in Muon
 //
-// O(p) is as long as p, but points elsewhere, so it advances less along p. The *gain* g restores
-// that progress in pretraining if the learning rate is what limits the training.
+// O(p) is as long as p, but spreads that length over all directions. That slows a pretraining which
+// its learning rate limits. The *gain* g restores the progress of a piece that changes slowly. A
+// new model must also move far in a few directions, so a piece gets p in proportion to its *drift*
+// d, which says how steadily it keeps its direction.
 //
 // Orthogonalization harms fine-tuning, so w is 0 there. Unless the kind of run (its *regime*) is
 // known, a matrix is judged by its *peak*: its largest relative change in one sync.
@@ -43,13 +45,12 @@ constexpr double kPeakSteps = 20;
 // does so at about twice DDP's best rate, where the full gain raises its loss.
 constexpr double kSufficientAdvance = 0.003;
 // Where noise or oscillation dominate, the cosine between a and the earlier m is 0.2 to 0.5, and a
-// gain raises the loss. A matrix that is still far from its goal has 0.8 to 0.98. The gain rises
-// between these two cosines.
+// longer step raises the loss. A matrix that is still far from its goal has 0.8 to 0.98. The drift
+// rises between these two cosines.
 constexpr double kNoisyCosine = 0.6;
 constexpr double kDriftingCosine = 0.9;
-// Drift does not raise a matrix's advance in one sync beyond this share of its norm. A longer step
-// overshoots, as in the first syncs at a high learning rate on a slow link.
-constexpr double kDriftAdvanceMax = 0.1;
+// All of p would harm a GPT whose learning rate is already high.
+constexpr double kDriftShare = 0.5;
 constexpr double kGainMax = 3;  // the cosine is about 0.7 for a matrix, and 0.35 for a table
 
 // Tiny values become 0, because many processors are slow at subnormal numbers.
@@ -80,42 +81,35 @@ double PretrainingWeight(const PieceState& piece) {
   return std::clamp((piece.peak - kTuningPeak) / (kTrainingPeak - kTuningPeak), 0.0, 1.0);
 }
 
-// How steadily a matrix keeps moving in one direction, from 0 to 1. `update` is not yet part of the
-// momentum. An output layer counts as 0, because its rare tokens drift at any learning rate.
+// Returns d, from 0 to 1. `update` is not yet part of the momentum.
 double Drift(const PieceState& piece, std::span<const float> update) {
-  if (!piece.shape.is_matrix || !IsPretraining(RegimeOf(piece.peak))) return 0;
-  const double cosine = MeanProduct(update, piece.momentum) / (Rms(update) * Rms(piece.momentum));
-  if (!(cosine > kNoisyCosine)) return 0;  // also if there is no momentum yet
-  return std::min((cosine - kNoisyCosine) / (kDriftingCosine - kNoisyCosine), 1.0);
+  if (!IsPretraining(RegimeOf(piece.peak))) return 0;
+  // The rare tokens of a table drift at any learning rate, so it counts only if it changes slowly.
+  const double slowness = std::clamp(2 - piece.signs.advance_max / kSufficientAdvance, 0.0, 1.0);
+  const double drift_max = piece.shape.is_matrix ? 1 : slowness;
+  const double momentum_rms = Rms(piece.momentum);
+  if (momentum_rms == 0) return drift_max;  // a new model is far from its goal
+  const double cosine = MeanProduct(update, piece.momentum) / (Rms(update) * momentum_rms);
+  if (!(cosine > kNoisyCosine)) return 0;
+  return drift_max * std::min((cosine - kNoisyCosine) / (kDriftingCosine - kNoisyCosine), 1.0);
 }
 
-// What tells whether the learning rate limits a piece's training.
-struct Movement {
-  double rms_per_step;  // the size of a, for one local step
-  double local_steps;   // those in this sync
-  double drift;         // the result of Drift
-};
-
 // Returns g, and overwrites `plain`. The *full* gain advances as far along p as p does. A piece
-// gets it if it changes slowly for its norm, or if it drifts.
+// gets it if it changes slowly for its norm. `rms_per_step` is the size of a for one local step.
 double OrthogonalGain(const PieceState& piece, std::span<float> plain,
-                      std::span<const float> orthogonal, const Movement& movement) {
+                      std::span<const float> orthogonal, double rms_per_step) {
   // Both have the same norm, so their distance gives the cosine.
   AddScaled(-1, orthogonal, plain);
   const double cosine = 1 - std::pow(Rms(plain) / Rms(orthogonal), 2) / 2;
   if (!(cosine > 0)) return 1;
   double& advance_max = piece.signs.advance_max;
-  advance_max = std::max(advance_max, RelativeToWeights(piece, cosine * movement.rms_per_step));
-  const double full = std::min(1 / cosine, kGainMax);
-  const double for_slowness = std::clamp(kSufficientAdvance / advance_max, 1.0, full);
-  const double for_drift =
-      std::clamp(kDriftAdvanceMax / (advance_max * movement.local_steps), for_slowness, full);
-  return std::lerp(for_slowness, for_drift, movement.drift);
+  advance_max = std::max(advance_max, RelativeToWeights(piece, cosine * rms_per_step));
+  return std::clamp(kSufficientAdvance / advance_max, 1.0, std::min(1 / cosine, kGainMax));
 }
 
 // Applies g·O to `direction`. In an embedding table it changes only the rows at those offsets.
-void Precondition(const PieceState& piece, std::span<const size_t> table_rows,
-                  const Movement& movement, std::span<float> direction, Scratch* scratch) {
+void Precondition(const PieceState& piece, std::span<const size_t> table_rows, double rms_per_step,
+                  std::span<float> direction, Scratch* scratch) {
   const Piece& shape = piece.shape;
   if (!IsPretraining(RegimeOf(piece.peak)))
     return Orthogonalize(direction, shape.rows, shape.columns, scratch);
@@ -126,7 +120,7 @@ void Precondition(const PieceState& piece, std::span<const size_t> table_rows,
   } else {
     PreconditionRows(direction, table_rows, shape.table_columns, scratch);
   }
-  const auto gain = static_cast<float>(OrthogonalGain(piece, plain, direction, movement));
+  const auto gain = static_cast<float>(OrthogonalGain(piece, plain, direction, rms_per_step));
   const CodeKernels& kernels = BestCodeKernels();
   if (shape.is_matrix) kernels.scale(gain, 0, direction.data(), direction.size());
   for (const size_t row : table_rows) kernels.scale(gain, 0, &direction[row], shape.table_columns);
@@ -151,9 +145,7 @@ void AddAdaptiveMomentum(const PieceState& piece, double memory_steps, ClippedMe
   const double rms_of_sum = Rms(sums.values);
   const double noise =
       rms_of_sum > 0 ? std::clamp(sums.rms / rms_of_sum, 1.0, std::sqrt(sums.replicas)) : 1;
-  const Movement movement = {.rms_per_step = rms_of_sum / sums.steps,
-                             .local_steps = local_steps,
-                             .drift = Drift(piece, sums.values)};
+  const double drift = Drift(piece, sums.values);
 
   // `piece.momentum` is m per local step, hence the division by `sums.steps` here and the
   // multiplication below.
@@ -179,8 +171,11 @@ void AddAdaptiveMomentum(const PieceState& piece, double memory_steps, ClippedMe
   Combine(std::sqrt(noise), sums.values,
           MomentumWeight(piece.signs, memory_steps) * (noise - 1) * sums.steps, piece.momentum,
           direction);
-  if (orthogonal_share < 1) AddScaled(share * (1 - orthogonal_share), direction, step);
-  if (preconditions) Precondition(piece, table_rows, movement, direction, scratch);
+  // A sparsely trained table has no such rows, and its O(p) is p already.
+  const bool is_spread = piece.shape.is_matrix || !table_rows.empty();
+  const double plain_share = 1 - orthogonal_share * (1 - (is_spread ? kDriftShare * drift : 0));
+  if (plain_share > 0) AddScaled(share * plain_share, direction, step);
+  if (preconditions) Precondition(piece, table_rows, rms_of_sum / sums.steps, direction, scratch);
   if (orthogonal_share > 0) AddScaled(share * orthogonal_share, direction, step);
 }
 
