@@ -10,7 +10,7 @@ import zlib
 from typing import Callable, Iterator, Mapping, NamedTuple, Sequence
 
 from ._model.arrays import ArrayWeights
-from ._model.trees import CONTAINERS, flatten
+from ._model.reading import read_weights
 from ._checkpoint.resume_options import ResumeOptions, read_start_over
 from ._checkpoint.resumption import ENTRIES_MAX, EnterAgain, Resumption
 from ._checkpoint.saver import SaveReason, Saver
@@ -27,7 +27,6 @@ from ._outer_optimizer import OuterOptimizer
 from ._native.course import STEP_MAX, Course, Mark
 from ._native.replica import Replica
 from ._state.parts import State
-from ._state.values import is_tensor
 from ._model_version import VersionTracker
 from ._symptoms import Symptoms
 from ._training import Training
@@ -189,7 +188,7 @@ class Mesh:
         self._events.publish_start(self.steps, self.replicas, may_be_finished=checkpoint_options is not None)
 
     def _read_weights(self, *arguments):
-        return _read_weights(*arguments)
+        return read_weights(*arguments)
 
     def _enter(self, *arguments):
         for _ in range(ENTRIES_MAX):
@@ -320,11 +319,7 @@ class Mesh:
             return
         names = next(filter(None, ranks.on_all(lambda: undoing.undone)))
         self.save(self._rescue_path, average=False)
-        raise RuntimeError(
-            f"the script overwrites {names} in each step, as from master copies, so this replica "
-            f"learns nothing from the others there. Its checkpoint is in {self._rescue_path}. Update the "
-            "parameters in place, or give Mesh master_weights. Name in `local` what each replica is to keep"
-        )
+        raise RuntimeError(undoing.describe(names, self._rescue_path))
 
     def until(self, stop: int, total: int | None = None) -> Iterator[int]:
         """Yields `steps` until the run has done `stop` steps: `for step in mesh.until(10_000)`.
@@ -500,26 +495,3 @@ class Mesh:
             self.best_score = self._handover.best_score
             self.local_steps, self.out_of_reach = course.plan.local_steps, self._training.out_of_reach
             self._has_heard_stop = bool(course.marks[Mark.STOP])
-
-
-def _read_weights(model, frozen, group, master_weights, local, share_moments):
-    is_tree = isinstance(model, CONTAINERS)
-    if is_tree and not any(hasattr(leaf, "named_parameters") or is_tensor(leaf) for leaf in flatten(model).values()):
-        if master_weights is not None or local or group is not None:
-            raise TypeError("master_weights, local and group are for a torch.nn.Module, not for NumPy arrays")
-        return ArrayWeights(model)
-    if not is_tree and not hasattr(model, "named_parameters"):
-        raise TypeError(
-            f"the model is a {type(model).__name__}; Mesh takes a torch.nn.Module, or lists and "
-            "dictionaries of modules or of NumPy arrays"
-        )
-    from ._model.group_module import GroupWeights  # these need PyTorch
-    from ._model.module import ModuleWeights, unwrap
-    from ._model.sharded_module import ShardWeights, is_sharded
-
-    module = unwrap(model, group is not None)
-    if is_sharded(module):
-        return ShardWeights(module, frozen, master_weights, local, group)
-    if group is not None:
-        return GroupWeights(module, frozen, master_weights, local, group, share_moments)
-    return ModuleWeights(module, frozen, master_weights, local, share_moments)

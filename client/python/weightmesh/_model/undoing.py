@@ -73,6 +73,16 @@ class Undoing:
             suspects = {int(owners[x.position]) for x in self._judge.report() if x.is_trained}
             self.undone = list_names([x for k, x in enumerate(self._tensors) if k in suspects])
 
+    @staticmethod
+    def describe(names: str, checkpoint: object) -> str:
+        """The error for the user. `names` is the result of any rank."""
+        return (
+            f"the script overwrites {names} in each step, as from master copies, so this replica "
+            f"learns nothing from the others there. Its checkpoint is in {checkpoint}. Update the "
+            "parameters in place, or give Mesh master_weights. Name in `local` what each replica "
+            "is to keep"
+        )
+
 
 def _joined(parts: list[torch.Tensor]) -> torch.Tensor:
     return torch.cat([each.cpu().double() for each in parts]).nan_to_num(0, 0, 0)
