@@ -267,14 +267,15 @@ class Loads(GlobalTest):
         # The rates add up to 50 * 1e-5 + 20 * 1e-1, so no step was dropped.
         torch.testing.assert_close(moved, -2.0005 * model[0].grad, atol=1e-3, rtol=0)
 
-    def test_a_script_that_overwrites_the_weights_is_told(self) -> None:
+    def test_a_script_that_overwrites_the_weights_is_told_and_then_stopped(self) -> None:
         def work(mesh: Any, model: Any) -> None:
             masters, dice = model[0].detach().clone(), torch.Generator().manual_seed(mesh.seed)
             noise = lambda: 1e-3 * torch.randn(64, 64, generator=dice)  # noqa: E731
             self.steps(mesh, 200, lambda _: model[0].data.copy_(masters.add_(noise())))
 
-        with self.assertLogs("weightmesh", "WARNING") as logs:
-            self.train([matrix(), matrix()], work, **AUTO)
+        stopped = self.assertRaisesRegex(RuntimeError, "the script overwrites")
+        with self.assertLogs("weightmesh", "WARNING") as logs, stopped:
+            self.train([matrix(), matrix()], work, checkpoint=self.new_folder() / "m.pt", **AUTO)
         self.assertEqual(sum("stopped following the run" in line for line in logs.output), 2)
 
 
