@@ -29,7 +29,7 @@ from ._native.replica import Replica
 from ._state.parts import State
 from ._model_version import VersionTracker
 from ._symptoms import Symptoms
-from ._training import Training
+from ._training import NO_EXCHANGE, Training
 from ._native.waiting import Waiting
 
 _log = logging.getLogger("weightmesh")
@@ -37,7 +37,7 @@ _log = logging.getLogger("weightmesh")
 # The meshes of this process, by thread, daemon and names.
 _meshes = weakref.WeakValueDictionary()
 
-# The ranks compare their verdicts on undone syncs once in so many steps.
+# The ranks compare their verdicts on undone syncs in an exchange, at most once in so many steps.
 _VERDICT_STEPS = 8
 _RESCUE_PATH = "weightmesh-checkpoint.pt"  # for a Mesh without a checkpoint of its own
 
@@ -161,7 +161,7 @@ class Mesh:
         is_sharded = self._weights.shard is not None
         checkpoint_options = self._weights.ranks.on_first(lambda: check_checkpoint_options(checkpoint, checkpoint_every, checkpoint_frozen, is_sharded))
         self._rescue_path = checkpoint_options.path if checkpoint_options else _RESCUE_PATH
-        self._step_calls = 0
+        self._unjudged_steps = 0
         start_over = self._weights.ranks.on_first(lambda: self._read_start_over(start_over, checkpoint_options))
         retire_checkpointers(checkpoint_options, self._weights.model)
         self._initial_model = None
@@ -293,7 +293,7 @@ class Mesh:
             done = self._act(lambda: self._count_step(loss))
             self._events.publish_step(self._steps, max(self._training.run_steps, self._loops.stop or 0), self.replicas)
             self._checkpointer.after_step(in_loop=self._loops.stop is not None)
-        self._refuse_undone_syncs()
+        self._refuse_undone_syncs(has_exchanged=done is not NO_EXCHANGE)
         return Round(done.round, done.segments, done.arrived, done.rejoined, done.wait_seconds)
 
     def _count_step(self, loss):
@@ -311,11 +311,13 @@ class Mesh:
             moments.follow()
         return result
 
-    def _refuse_undone_syncs(self):
-        self._step_calls += 1
+    def _refuse_undone_syncs(self, has_exchanged):
+        self._unjudged_steps += 1
         undoing, ranks = self._weights.undoing, self._weights.ranks
-        is_due = undoing is not None and self._step_calls % _VERDICT_STEPS == 0
-        if not is_due or not ranks.holds_on_any(bool(undoing.undone)):
+        if undoing is None or not has_exchanged or self._unjudged_steps < _VERDICT_STEPS:
+            return
+        self._unjudged_steps = 0
+        if not ranks.holds_on_any(bool(undoing.undone)):
             return
         names = next(filter(None, ranks.on_all(lambda: undoing.undone)))
         self.save(self._rescue_path, average=False)

@@ -26,7 +26,7 @@ from ._writer import announce
 
 _log = logging.getLogger("weightmesh")
 
-_NO_EXCHANGE = Result(True)
+NO_EXCHANGE = Result(True)
 # The blob is renewed at most this often. A join takes longer than that.
 _SHARE_SECONDS = 0.5
 # After two steps the state knows which schedulers count steps. So these are always shared.
@@ -193,7 +193,7 @@ class Training:
             self._replica.serve()
         elif course.is_auto:
             self._sample = self._weights.sample(is_after_call=True)
-        result = functools.reduce(_summed, results) if results else _NO_EXCHANGE
+        result = functools.reduce(_summed, results) if results else NO_EXCHANGE
         if result.rejoined and stop is None:
             self._state.prepare_rewind()
         if results and result.in_mesh:

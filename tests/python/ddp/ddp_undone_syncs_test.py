@@ -5,7 +5,7 @@ import unittest
 
 import meshes  # noqa: F401
 import torch
-from weightmesh.ddp.undone_syncs import UndoneSyncs, keep_machines_apart
+from weightmesh._model.undone_syncs import UndoneSyncs, keep_machines_apart
 from weightmesh.ddp.weight_sample import WeightSampler
 
 STEPS = 700
@@ -18,13 +18,16 @@ class Machine:
         self.update, self.target, self.noise = update, target, noise
         self.weights, self.copy = start.clone(), start.clone()
         self.sampler = WeightSampler(list(self.weights))
-        self.evidence, self.was_suspected, self.is_refused = UndoneSyncs(), False, False
+        self.evidence = UndoneSyncs(trusts_exact_returns=True)
+        self.was_suspected = self.is_refused = False
 
     def step(self, step, synced, may_have_undone):
         before = self.sampler.take()
         if synced is not None:
             self.weights.copy_(synced)
-        self.evidence.on_sync(before, self.sampler.take(), may_have_undone)
+        if may_have_undone:
+            self.evidence.on_step(before)
+        self.evidence.on_sync(before, self.sampler.take())
         target = self.target + self.noise * torch.randn_like(self.target)
         self.update(self, self.weights - target, step)
 

@@ -38,7 +38,8 @@ class Undoing:
         self._samples: Samples | None = None
         self._judge: UndoneSyncs | None = None  # during a watch
         self._before: list[torch.Tensor] = []
-        self._steps_left = 0  # of the present watch or rest
+        # Of the present watch or rest. At first the replicas are too close for a sync to stand out.
+        self._steps_left = 3 * _WATCH_STEPS_MIN
         self._rest_watches = 1
 
     def watch(self, tensors: Mapping[str, torch.Tensor]) -> None:
@@ -62,7 +63,7 @@ class Undoing:
         if not taken or self._judge is None or self._samples is None:
             return
         owners = torch.tensor(self._samples.owners(), device="cpu")
-        before, after = _joined(taken), _joined(self._samples.take())
+        before, after = _joined([*taken, *self._samples.take()]).chunk(2)
         self._judge.on_step(_Sample(before, owners))
         withheld = self._judge.seemingly_undone() & (after != before)
         if withheld.any():
@@ -85,4 +86,6 @@ class Undoing:
 
 
 def _joined(parts: list[torch.Tensor]) -> torch.Tensor:
-    return torch.cat([each.cpu().double() for each in parts]).nan_to_num(0, 0, 0)
+    """Copies them to the host, with one wait for their GPU."""
+    device = parts[0].device
+    return torch.cat([each.to(device, torch.float64) for each in parts]).cpu().nan_to_num(0, 0, 0)
