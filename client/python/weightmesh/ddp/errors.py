@@ -7,6 +7,7 @@ what to change.
 
 from __future__ import annotations
 
+import contextlib
 from typing import Callable, ClassVar, NoReturn
 
 from .call_site import CallSite
@@ -26,7 +27,9 @@ def refuse(cause: str, cure: str) -> NoReturn:
     """Saves what has been trained so far, and ends the script."""
     Refusal.has_happened = True
     if Refusal.save_model is not None:
-        Refusal.save_model()
+        # Another machine may be refused first, and its end makes the agent end this script.
+        with contextlib.suppress(SystemExit):
+            Refusal.save_model()
     raise Refusal(f"weightmesh: --ddp cannot run this script: {cause} ({CallSite()}). {cure}")
 
 
