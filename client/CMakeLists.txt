@@ -54,6 +54,7 @@ add_library(weightmesh_client_objects OBJECT
   src/global/format/wire_message.cc
   src/global/optimizer/clipped_mean.cc
   src/global/optimizer/fresh_weights.cc
+  src/global/optimizer/minority_steps.cc
   src/global/optimizer/momentum.cc
   src/global/optimizer/orthogonalize.cc
   src/global/optimizer/outer_step.cc

@@ -129,8 +129,13 @@ class Audit {
     std::vector<double> sums(kReplicasMax);
     std::set<Name> seen;
     std::map<PeerId, uint32_t> found;
-    for (const auto& [step, replicas] : steps) {
+    std::vector<double> of_minority(kReplicasMax);  // the part of `sums` that may be taken back
+    for (const GlobalWorld::Step& each : steps) {
+      const StepMessage& step = each.message;
+      const uint32_t replicas = each.replicas;
       EXPECT_LE(replicas, world_.last_id);
+      if (each.begins_minority) std::ranges::fill(of_minority, 0);
+      for (PeerId i = 0; i < kReplicasMax; ++i) sums[i] -= each.share_to_undo * of_minority[i];
       // The mean is over the included updates, but in training at least over the `replicas` that
       // the owner has counted.
       const size_t divisor =
@@ -141,8 +146,10 @@ class Audit {
         if (tag.count == 0) continue;
         const Update& update = updates_.at(NameOf(k, tag));
         found[update.sender] = std::max(found[update.sender] + 1, tag.count);
-        for (PeerId i = 0; i < kReplicasMax; ++i)
+        for (PeerId i = 0; i < kReplicasMax; ++i) {
           sums[i] += update.values[i] / static_cast<double>(divisor);
+          if (each.is_minority) of_minority[i] += update.values[i] / static_cast<double>(divisor);
+        }
       }
     }
     CheckMissingUpdates(k, steps);
@@ -179,8 +186,8 @@ class Audit {
       EXPECT_TRUE(settled.contains(name))
           << "an update of replica " << update.sender << " has vanished";
     }
-    for (const auto& [step, replicas] : history) {
-      for (const Tag& tag : step.tags) {
+    for (const GlobalWorld::Step& step : history) {
+      for (const Tag& tag : step.message.tags) {
         const auto first = in_any_branch.lower_bound({k, tag.sender, 0});
         EXPECT_LE(tag.count, std::distance(first, in_any_branch.upper_bound(NameOf(k, tag))))
             << "a merge claims updates that no branch has had";
@@ -287,29 +294,32 @@ TEST(SimGlobalBooks, AfterAPartitionInWhichBothSidesSyncEachStepWeighsOneNth) {
   }
 }
 
-// This is how a model comes to hold more training than the run has had steps. An owner that is cut
-// off gives its own steps the weight 1. If the others make no step of that segment meanwhile, they
-// have no branch to merge. Their training of the same steps then enters on top, at 1/n each.
-TEST(SimGlobalBooks, ALoneOwnersStepsWeighFullyIfTheOthersWaitForIt) {
+// An owner that is cut off gives its own steps the weight 1. The others make no step of that
+// segment meanwhile, so they have no branch to merge, and their updates of the same steps enter
+// afterwards.
+TEST(SimGlobalBooks, EachStepWeighsOneNthAlthoughTheOthersHaveWaitedForALoneOwner) {
   constexpr double kCutSteps = 20;  // 4 s, which is too short for the others to replace the owner
-  GlobalWorld world(4, TestSeed(), 2048);
-  Audit audit(&world);
-  world.RunFor(10);
-  const PeerId owner = world.replicas.at(1).protocol.context().membership.owners()[0];
-  GlobalWorld::Replica& lone = world.replicas.at(owner);
-  // Replicas on different sides cannot talk. Only the owner is told of the partition.
-  lone.side = 1;
-  world.ShowMembership(&lone);
-  world.RunFor(kCutSteps * GlobalWorld::kTicksOfStep * GlobalWorld::kTick);
-  lone.side = 0;
-  world.ShowMembership(&lone);
-  world.RunFor(20);
-  audit.Close();
-  for (PeerId id = 1; id <= 4; ++id) {
-    const double surplus = audit.WeightedSteps(0, id) - world.step / 4.0;
-    // The owner's steps during the cut weigh 1 instead of 1/4. The update that spans each end of
-    // the cut has up to three steps, hence the tolerance.
-    EXPECT_NEAR(surplus, id == owner ? 0.75 * kCutSteps : 0, id == owner ? 3 : 0.05) << id;
+  for (const PeerId count : {2, 4, 7}) {
+    SCOPED_TRACE(count);
+    GlobalWorld world(count, TestSeed(), 2048);
+    Audit audit(&world);
+    world.RunFor(10);
+    const PeerId owner = world.replicas.at(1).protocol.context().membership.owners()[0];
+    GlobalWorld::Replica& lone = world.replicas.at(owner);
+    // Replicas on different sides cannot talk. Only the owner is told of the partition.
+    lone.side = 1;
+    world.ShowMembership(&lone);
+    world.RunFor(kCutSteps * GlobalWorld::kTicksOfStep * GlobalWorld::kTick);
+    lone.side = 0;
+    world.ShowMembership(&lone);
+    world.RunFor(20);
+    audit.Close();
+    // The update that spans each end of the cut has up to three steps, hence the tolerance.
+    for (PeerId id = 1; id <= count; ++id) {
+      EXPECT_NEAR(audit.WeightedSteps(0, id), world.step / static_cast<double>(count),
+                  id == owner ? 3 : 0.05)
+          << id;
+    }
   }
 }
 

@@ -153,7 +153,9 @@ struct GlobalWorld {
       reduction->Compute(&scratch);
       if (!reduction->result.is_sum()) {
         const StepMessage made = reduction->ToStep();
-        steps[{made.segment, After(made).id}] = {made, reduction->replicas};
+        const MinoritySteps& minority = reduction->state.minority;
+        steps[{made.segment, After(made).id}] = {made, reduction->replicas, minority.is_minority(),
+                                                 minority.is_first(), minority.share_to_undo()};
       }
       protocol.Finish(&*reduction);
     }
@@ -352,6 +354,10 @@ struct GlobalWorld {
   struct Step {
     StepMessage message;
     uint32_t replicas = 0;  // the number of replicas that the owner has divided by
+    // As the owner's MinoritySteps has decided.
+    bool is_minority = false;
+    bool begins_minority = false;
+    double share_to_undo = 0;
   };
   // Every outer step that any owner has made, by segment and by the Version::id that it leads to.
   std::map<std::pair<uint32_t, uint64_t>, Step> steps;

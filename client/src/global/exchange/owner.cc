@@ -200,6 +200,8 @@ std::optional<Reduction> Owner::BeginReduction(uint32_t segment) {
   // one, the momentum is stale, and the outer optimizer starts without it.
   if (exchange.reset_at == context_.model.RecordOf(segment).LastReset())
     reduction.state = std::move(exchange.state);
+  // After a change of branches, the segment may lack the steps that the state would take back.
+  if (exchange.stepped_to != reduction.result.version.id) reduction.state.minority = {};
   exchange.state = {};
   exchange.is_reducing = true;
   return reduction;
@@ -225,7 +227,10 @@ bool Owner::FinishReduction(Reduction* reduction) {
   const bool is_sum_of_consensus = result.is_sum() && result.consensus != 0;
   if (!is_sum_of_consensus) exchange.state = std::move(reduction->state);
   exchange.reset_at = context_.model.RecordOf(segment).LastReset();
-  if (!result.is_sum()) return true;
+  if (!result.is_sum()) {
+    exchange.stepped_to = After(reduction->ToStep()).id;
+    return true;
+  }
   Sum& sum = exchange.sums[result.consensus != 0 ? SumKind::kConsensus : SumKind::kTraining];
   sum = {result};
   SendSum(&sum);

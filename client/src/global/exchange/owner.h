@@ -88,6 +88,7 @@ class Owner {
     PendingUpdates pending;
     OuterState state;       // the outer optimizer's momentum and error feedback
     uint64_t reset_at = 0;  // the last rollback (Record::LastReset) that `state` takes into account
+    uint64_t stepped_to = 0;  // the Version::id after this owner's last step
     std::map<SumKind, Sum> sums;
     StepBroadcaster::Subscribers subscribers;
     double first_step_at = 0;  // a new owner makes no step before this time

@@ -53,9 +53,6 @@ std::vector<Contributions> ChooseContributions(const Reduction& reduction) {
     const std::vector<PieceCode> codes = PiecesOf(*reduction.segment, *update.code);
     const double steps =
         static_cast<double>(update.local_steps) / static_cast<double>(update.tags.size());
-    const double mean_samples = reduction.result.samples;
-    const double relative_samples =
-        update.samples > 0 && mean_samples > 0 ? update.samples / mean_samples : 1;
     for (size_t k = 0; k < codes.size(); ++k) {
       // An update that began before the last rollback holds discarded training.
       const bool is_outdated = update.began_at < reduction.pieces[k].reset_at;
@@ -65,7 +62,7 @@ std::vector<Contributions> ChooseContributions(const Reduction& reduction) {
                                   .steps = steps,
                                   .normal_rms = update.normal_rms,
                                   .weight = static_cast<double>(update.weight),
-                                  .mass = update.weight * relative_samples,
+                                  .mass = reduction.MassOf(update),
                                   .spread = update.is_sum() ? update.spreads[k] : 1});
     }
   }
@@ -99,6 +96,8 @@ void Reduction::Compute(Scratch* scratch) {
   if (result.is_sum()) {
     result.weight = std::ranges::count(is_used, true);
     result.normal_rms = static_cast<float>(MedianNormalRms(contributions[0]));
+  } else {
+    state.minority.Prepare(*this);
   }
   uint64_t spike_began_at = kNoSpike;
   auto code = std::make_shared<Code>();

@@ -28,6 +28,7 @@
 #include <vector>
 
 #include "client/src/global/format/message.h"
+#include "client/src/global/optimizer/minority_steps.h"
 #include "client/src/global/optimizer/momentum.h"
 #include "client/src/global/optimizer/scratch.h"
 
@@ -39,6 +40,7 @@ struct OuterState {
   std::vector<float> momentum;     // scaled to one local step
   std::vector<uint16_t> residual;  // error feedback: what earlier steps have not carried, in bf16
   std::vector<LearningRateSigns> signs;  // by piece
+  MinoritySteps minority;
 };
 
 // The inputs and the result of one exchange of one segment. It holds copies of all that it needs,
@@ -51,6 +53,11 @@ struct Reduction {
   bool is_consensus() const { return result.consensus != 0; }
   // A consensus averages, and takes its votes, only among the replicas that have contributed.
   double replicas_min() const { return is_consensus() ? 0 : replicas; }
+  // How many replicas the update stands for, each counted by its samples relative to the mean.
+  double MassOf(const UpdateMessage& update) const {
+    const bool are_known = update.samples > 0 && result.samples > 0;
+    return update.weight * (are_known ? static_cast<double>(update.samples) / result.samples : 1);
+  }
 
   const Segment* segment = nullptr;
   std::vector<UpdateMessage> updates;

@@ -78,6 +78,10 @@ class PieceEncoder {
       std::ranges::copy(mean_.values, step.begin());
     }
     if (mean_.training.replicas > 1) AddMomentum(step);
+    if (!piece_.is_statistic) {
+      state_.minority.Apply(piece_, step);
+      if (is_consensus) state_.minority.Apply(piece_, mean_.values);
+    }
 
     const uint32_t bits = contributions_.empty() ? 2 : BitsOfResult(contributions_);
     const uint8_t flags = is_reset ? kReset : SpikeFlag();
