@@ -88,8 +88,8 @@ ARGUMENTS_AND_ATTRIBUTES = """
         freshly initialized weights mean pretraining.
       global_memory: where a GPU reads the global model of "auto": "host" (default), or "cuda",
         which spares the bus and takes 4 bytes per parameter on the GPU.
-      share_moments: with "auto", also average Adam's second moments. It helps where the replicas
-        have different kinds of data.
+      share_moments: whether "auto" also averages Adam's second moments. By default it does if the
+        replicas have different kinds of data.
       mix_threads: the threads that publish and mix on a CPU, 1 (default) to 64.
       allow_different_init: the number by which weightmesh.h names `init`. It overrides `init`.
 

@@ -124,7 +124,7 @@ class Mesh:
         mix_threads: int | None = None,
         allow_different_init: int | None = None,
         bandwidth_mbit: float | None = None,
-        share_moments: bool = False,
+        share_moments: bool | None = None,
         start_over: str | None = None,
         global_memory: str | None = None,
         regime: str | None = None,
@@ -145,9 +145,9 @@ class Mesh:
         self._made_at = time.time()
         self._steps = int(start_step)
         self._checkpointer = CheckpointHooks()
-        self._weights = self._read_weights(model, frozen, group, master_weights, local, share_moments)
-        if share_moments and (local_steps != "auto" or self._weights.moments is None):
-            raise ValueError('share_moments needs local_steps="auto", and a PyTorch module without FSDP2')
+        self._weights = self._read_weights(model, frozen, group, master_weights, local, local_steps == "auto" and share_moments)
+        if share_moments and self._weights.moments is None:
+            raise ValueError('share_moments needs local_steps="auto", and a PyTorch module')
         self._events = EventPublisher(self._weights.ranks.rank)
         self._untraced_step = self._weights.untraced(Mesh._step)
         self._state = State(state, self._weights.device_mesh, checkpoint)
@@ -300,15 +300,13 @@ class Mesh:
         self._state.watch()
         self._weights.watch()
         moments, undoing = self._weights.moments, self._weights.undoing
-        if moments is not None:
-            moments.measure()
         if undoing is not None:
             undoing.before_sync(self.local_steps)
         result = self._training.step(loss, self._loops.stop)
         if undoing is not None:
             undoing.after_sync()
-        if moments is not None and not (result.rejoined or result.healed):
-            moments.follow()
+        if moments is not None:
+            moments.after_step(self.local_steps, was_replaced=bool(result.rejoined or result.healed))
         return result
 
     def _refuse_undone_syncs(self, has_exchanged):

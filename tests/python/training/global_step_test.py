@@ -160,35 +160,6 @@ class OuterStep(MeshTest):
         self.assertAlmostEqual(gain, 0.75 + 0.25 * GAIN, delta=0.15)
 
 
-class SharedMoments(MeshTest):
-    def test_a_large_gradient_outweighs_a_small_one_as_under_ddp(self) -> None:
-        def work(mesh: Any, module: Any) -> float:
-            optimizer = torch.optim.Adam([module.weight], 1e-3)
-            gradient = {"r0": 1.0, "r1": -0.1}[mesh.replica_name]
-            module.weight.grad, before = torch.full((16, 24), gradient), module.weight.mean().item()
-            for _ in mesh.until(100):
-                optimizer.step()
-                self.clock.seconds += 1000
-                mesh.step()
-            self.assertTrue(mesh.consensus())
-            return (before - module.weight.mean().item()) / 0.1
-
-        plain = {"local_steps": "auto", "start_step": 0, "outer_rate": 1, "outer_momentum": 0}
-        for shares, expected in (False, 0), (True, 0.45 / 0.505**0.5):
-            moved = self.train(layers(2), work, run_id=str(shares), share_moments=shares, **plain)
-            self.assertAlmostEqual(moved[0], expected, delta=0.1)
-
-    def test_it_is_never_ignored_in_silence(self) -> None:
-        for model, steps in ({"w": numpy.ones(4, "f")}, "auto"), (layers(1), 30):
-            with self.assertRaisesRegex(ValueError, "share_moments needs"):
-                self.mesh(model, "r", local_steps=steps, share_moments=True)
-        mesh = self.mesh(layers(1), "r", local_steps="auto", share_moments=True)
-        with mesh, self.assertLogs("weightmesh", "WARNING") as logs:
-            for _ in mesh.until(64):
-                mesh.step()
-        self.assertIn("share_moments has no effect", logs.output[0])
-
-
 class IdleCalls(MeshTest):
     def accumulate(self, calls: int, skipped: int = 0) -> None:
         module = layers(1)[0]

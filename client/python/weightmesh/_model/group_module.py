@@ -30,10 +30,11 @@ class GroupWeights(ModuleWeights):
         master_weights: Callable[[torch.Tensor], torch.Tensor | None] | None,
         local: Sequence[str],
         group: torch.distributed.ProcessGroup,
-        share_moments: bool = False,
+        share_moments: bool | None,
     ) -> None:
-        super().__init__(module, frozen, master_weights, local, share_moments)
         self._ranks = ProcessGroupRanks(group)
+        shares = self._ranks.on_first(lambda: share_moments)  # the arguments of rank 0 count
+        super().__init__(module, frozen, master_weights, local, shares)
         # In a group, all ranks of the replica also hold the same weights.
         self.ranks = self.holders = self._ranks
         self.has_host_copies = self.ranks.on_first(lambda: self.has_host_copies)

@@ -33,6 +33,7 @@ _log = logging.getLogger("weightmesh")
 
 # What normalization layers call their running statistics.
 _STATISTICS = ("running_mean", "running_var")
+_MOMENTS = "the buffer of share_moments"
 _GPU_COPIES_MAX = 2**21  # elements; with their scratch space they take about 50 MB
 _NEW_MESH = "make a new Mesh, with another run_id"
 
@@ -47,7 +48,7 @@ class ModuleWeights(Weights):
     allows_open_graphs = False  # a mix may come between a forward and a backward pass
     is_idle = False  # steps are counted, but nothing has been trained yet
 
-    def __init__(self, module: torch.nn.Module, frozen: bool, master_weights, local=(), share_moments: bool = False):
+    def __init__(self, module: torch.nn.Module, frozen: bool, master_weights, local=(), share_moments: bool | None = False):
         if master_weights is not None and not callable(master_weights):
             raise TypeError("master_weights must be a function from a parameter to its float32 copy")
         self.model = self._module = module
@@ -116,10 +117,15 @@ class ModuleWeights(Weights):
         self._mixed_names = {*mixed, *self._statistics}
         mixed = {name: value for name, value in mixed.items() if value.numel()}
         self._homes = {local_part(value).device for value in (mixed or self._statistics).values()}
-        if self._shares_moments and mixed:
-            self.moments = Moments(list(mixed.values()), self.optimizers)
-            self._statistics["second moments"] = self.moments.means
         own = self._select({**mixed, **self._statistics})
+        self._model_count = len(own)  # the buffer of the moments comes after these tensors
+        if self._shares_moments is not False:
+            passed_on = set(map(id, self._passed_on()))
+            parameters = [value for name, value in own.items() if name in mixed and id(value) not in passed_on]
+            if parameters:
+                always = self.moments.is_sharing if self.moments else bool(self._shares_moments)
+                self.moments = Moments(parameters, self.optimizers, always)
+                own[_MOMENTS] = self._statistics[_MOMENTS] = self.moments.means
         self._names = list(own)
         self._owners = list(own.values())  # as the module holds them
         move_mapped(self._owners, self._module)
@@ -155,6 +161,10 @@ class ModuleWeights(Weights):
     def _select(self, tensors):
         """Those of the named tensors that this process exchanges."""
         return tensors
+
+    def _passed_on(self):
+        """The tensors that one rank exchanges for others, which cannot see what it learns of their moments."""
+        return ()
 
     def _masters(self, parameters: list) -> list:
         """For each of them the optimizer's float32 copy, or None."""
@@ -332,7 +342,7 @@ class ModuleWeights(Weights):
     def sample(self, is_after_call: bool) -> list:
         if not is_after_call:
             self.load(by_touch=True)
-        self._samples = self._samples or Samples(self._values)
+        self._samples = self._samples or Samples(self._values[: self._model_count])
         return self._samples.take()
 
     def wait(self):

@@ -11,7 +11,12 @@ from .weights import Weights
 
 
 def read_weights(
-    model: Any, frozen: bool, group: Any, masters: Any, local: Sequence[str], share_moments: bool
+    model: Any,
+    frozen: bool,
+    group: Any,
+    masters: Any,
+    local: Sequence[str],
+    share_moments: bool | None,
 ) -> Weights:
     """The arguments are those of Mesh. Raises TypeError if `model` is of no known kind."""
     is_tree = isinstance(model, CONTAINERS)
@@ -32,7 +37,7 @@ def read_weights(
 
     module = unwrap(model, group is not None)
     if is_sharded(module):
-        return ShardWeights(module, frozen, masters, local, group)
+        return ShardWeights(module, frozen, masters, local, group, share_moments)
     if group is not None:
         return GroupWeights(module, frozen, masters, local, group, share_moments)
     return ModuleWeights(module, frozen, masters, local, share_moments)

@@ -18,7 +18,7 @@ def is_sharded(module) -> bool:
 class ShardWeights(ModuleWeights):
     """Tensors that all ranks hold whole belong to shard 0, and `store` broadcasts them."""
 
-    def __init__(self, module, frozen, master_weights, local, group):
+    def __init__(self, module, frozen, master_weights, local, group, share_moments):
         self._parts = sharded_parts(module)
         self._reshard()
         devices = {value.device_mesh for value in module.parameters() if _is_distributed(value)}
@@ -34,7 +34,7 @@ class ShardWeights(ModuleWeights):
         if group is not None and ranks(group) != ranks(sharded_over):
             raise ValueError("group is not the one over which the model is sharded: leave it out")
         self.shard, self.shards = dist.get_rank(sharded_over), dist.get_world_size(sharded_over)
-        super().__init__(module, frozen, master_weights, local)
+        super().__init__(module, frozen, master_weights, local, share_moments)
         self.ranks = ProcessGroupRanks(sharded_over)
 
     def _reshard(self):
@@ -53,6 +53,9 @@ class ShardWeights(ModuleWeights):
             elif local_part(value).numel():  # a short tensor has no rows for the last ranks
                 own[f"{name} (1 of {self.shards} shards)"] = value
         return own
+
+    def _passed_on(self):
+        return self._whole
 
     def _describe(self):
         tensors = super()._describe()

@@ -62,7 +62,7 @@ class Weights:
     shard = None  # under FSDP2, the number of this rank's shard
     device_mesh = None  # likewise, the model's DeviceMesh
     optimizers = None  # the Optimizers of a PyTorch module
-    moments = None  # the Moments, with Mesh(share_moments=True)
+    moments = None  # the Moments of a PyTorch module, with local_steps="auto"
     undoing = None  # the Undoing of a PyTorch module
     output_moments = None  # the OutputMoments of a PyTorch module
     has_unmixed = False  # there are buffers or frozen parameters that are only copied

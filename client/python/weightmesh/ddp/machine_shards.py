@@ -51,7 +51,9 @@ class MachineShards(ShardWeights):
         self._layout: list[dict[str, tuple[int, ...]]] = []  # the coordinates, by rank and name
         self._reshard()
         # Skip the constructor of ShardWeights, which accepts only one DeviceMesh of one dimension.
-        ModuleWeights.__init__(self, module, frozen=False, master_weights=None, local=local)
+        ModuleWeights.__init__(
+            self, module, frozen=False, master_weights=None, local=local, share_moments=None
+        )
         self.ranks = self._machine
 
     def is_gathered(self) -> bool:
@@ -81,6 +83,9 @@ class MachineShards(ShardWeights):
             if len(holders) > 1:
                 self._shared.append((value, owner, holders))
         return owned
+
+    def _passed_on(self) -> list[torch.Tensor]:
+        return [value for value, _, _ in self._shared]
 
     def pass_on(self) -> None:
         """Sends each shared part from its owner to its other holders. All local ranks call it."""

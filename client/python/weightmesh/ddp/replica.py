@@ -154,13 +154,13 @@ class Replica(Mesh):
 
     def _read_weights(self, *arguments: Any) -> ModuleWeights:
         """Overrides Mesh: wraps the model for the library. Unlike Mesh, it takes any DeviceMesh."""
-        model, frozen, group, masters, local, _ = arguments
+        model, frozen, group, masters, local, share_moments = arguments
         if self.is_sharded:
             weights: ModuleWeights = MachineShards(model, local, group)
         elif group.size() > 1:
-            weights = GroupWeights(model, frozen, masters, local, group)
+            weights = GroupWeights(model, frozen, masters, local, group, share_moments)
         else:
-            weights = ModuleWeights(model, frozen, masters, local)
+            weights = ModuleWeights(model, frozen, masters, local, share_moments)
         weights.undoing = None  # the ranks judge that together, in their votes
         if os.environ.get(_GPU_COPIES_VARIABLE) != "1":  # the script may fill its GPU
             weights.keep_copies_on_host()

@@ -82,6 +82,9 @@ TileCounts ChooseTiles(uint64_t rows, uint64_t columns, uint64_t size_max) {
 
 // Cuts one tensor into pieces of at most `size_max` parameters.
 std::vector<Piece> CutIntoPieces(const TensorShape& tensor, uint64_t size_max) {
+  // A statistic travels in fp32, so fewer of its values make a segment's worth of bytes.
+  if (tensor.is_statistic)
+    size_max = std::max<uint64_t>(size_max * kSizingBits / 32, update_code::kBlock);
   // The tensor is viewed in two dimensions: its first one, and all others together.
   uint64_t rows = tensor.rows;
   uint64_t columns = tensor.parameters / rows;
