@@ -6,6 +6,7 @@ the machines' weights before a script evaluates or saves. A *backup* is a copy o
 the script restores later, which must not undo such an average.
 """
 
+import contextlib
 import errno
 import sys
 import unittest
@@ -41,15 +42,34 @@ class Unusual(DdpTest):
         self.assertTrue(own.matches(Fingerprint.of([weights.float().double()])))
         self.assertFalse(own.matches(Fingerprint.of([weights + 1e-5])))
 
-    def test_with_little_memory_an_edited_backup_loses_only_the_first_average(self):
-        watch = mock.Mock(parameters=[torch.ones(2)], has_undone_average=lambda _: False)
-        kept = backups.Backups(watch, mock.Mock(global_values=lambda _: []), local_rank=0)
+    def edit_an_old_backup_with_little_memory(self):
+        """The average adds 10 to each weight. The script restores the old ones, and adds 1."""
+        weights = [torch.ones(3, dtype=torch.bfloat16), torch.ones(2, 3).t(), torch.tensor(1.0)]
+        restored = mock.Mock(has_mostly_old_elements=bool, outdated_parameters=list)
+        watch = mock.Mock(parameters=weights, has_undone_average=bool, restored=lambda _: restored)
+        averages = {id(each): each + 10 for each in weights}
+        replica = mock.Mock(global_values=lambda some: [(x, averages[id(x)]) for x in some])
+        kept = backups.Backups(watch, replica, local_rank=0)
         self.enterContext(mock.patch.object(backups, "check_room", side_effect=backups.NoRoom))
-        with mock.patch.object(backups, "log") as warn:
-            for _ in range(3):
-                kept.before_average(None)
-                kept.redo_average(None)
-        warn.assert_called_once()
+        self.enterContext(contextlib.chdir(self.folder))
+        kept.before_average(None)
+        for each in weights:
+            each += 1
+        kept.redo_average(None)
+        return weights
+
+    def test_with_little_memory_the_disk_keeps_the_average_of_an_edited_backup(self):
+        before = set(self.folder.iterdir())
+        for each in self.edit_an_old_backup_with_little_memory():
+            self.assertTrue((each == 12).all(), each)
+        self.assertEqual(set(self.folder.iterdir()), before)
+
+    def test_without_memory_and_disk_an_edited_backup_stops_the_job(self):
+        full = OSError(errno.ENOSPC, "No space left")
+        self.enterContext(mock.patch.object(backups.tempfile, "TemporaryFile", side_effect=full))
+        refuse = self.enterContext(mock.patch.object(backups, "refuse"))
+        self.edit_an_old_backup_with_little_memory()
+        self.assertIn("neither memory nor disk", refuse.call_args.args[0])
 
     def test_an_emergency_file_that_fills_the_disk_fails_with_the_true_cause(self):
         def write(draft, data):

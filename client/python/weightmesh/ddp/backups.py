@@ -13,12 +13,14 @@ weights, and `now` is always the present sample.
 from __future__ import annotations
 
 import contextlib
+import mmap
+import tempfile
 
 import torch
 
 from .._checkpoint.capture import NoRoom, check_room
+from .errors import refuse
 from .replica import Replica
-from .reports import log
 from .weight_sample import WeightSample
 from .weight_watch import WeightWatch
 
@@ -33,22 +35,22 @@ class Backups:
     def __init__(self, watch: WeightWatch, replica: Replica, local_rank: int) -> None:
         self._watch, self._replica = watch, replica
         self._has_global_model = local_rank == 0 or replica.is_sharded
-        # Until a script has needed the copy, it is made only if the host has ample memory.
-        self._has_needed_copy = False
         self._copy: list[torch.Tensor] = []  # in the order of WeightWatch.parameters
 
     def before_average(self, now: WeightSample) -> None:
-        """Copies the weights to the host, if there is room for that."""
+        """Copies the weights to the host's memory, or else to its disk."""
         if self._watch.has_undone_average(now):
             self.redo_average(now)
         elif self._has_global_model:
             self._copy.clear()
             parameters = self._watch.parameters
-            with contextlib.suppress(NoRoom):
-                if not self._has_needed_copy:
-                    # Require room for two copies, as the script may be about to make its own.
-                    check_room(2 * parameters)
+            try:
+                # Require room for two copies, as the script may be about to make its own.
+                check_room(2 * parameters)
                 self._copy = [each.detach().to("cpu", copy=True) for each in parameters]
+            except NoRoom:
+                with contextlib.suppress(OSError):  # few scripts need the copy
+                    self._copy = _copy_to_disk(parameters)
 
     def free(self) -> None:
         self._copy.clear()
@@ -79,10 +81,25 @@ class Backups:
         for own, averaged in self._replica.global_values(outdated):
             own.data.copy_(averaged)
         if is_old and restored.has_other_edits() and self._has_global_model:
-            self._has_needed_copy = True
-            log(
-                "the script has restored and changed a backup from before the last average. This "
-                "machine was short of memory, so it has lost that one average. Take the "
-                "backup after model.eval()"
+            refuse(
+                "it has restored and changed a backup from before the last average, and this "
+                "machine has neither memory nor disk space for the copy that would repair that",
+                "Take the backup after model.eval().",
             )
         return is_old or bool(outdated)
+
+
+def _copy_to_disk(tensors: list[torch.Tensor]) -> list[torch.Tensor]:
+    """Copies that a nameless file holds. It lies in the working folder, as /tmp may be memory."""
+    with tempfile.TemporaryFile(dir=".") as file:
+        offsets = []
+        for each in tensors:
+            offsets.append(file.tell())
+            file.write(each.detach().cpu().contiguous().view(-1).view(torch.uint8).numpy().data)
+            file.write(bytes(8 - file.tell() % 8))  # aligns the next tensor
+        file.flush()
+        mapped = torch.frombuffer(mmap.mmap(file.fileno(), 0), dtype=torch.uint8)
+    return [
+        mapped[offset : offset + each.nbytes].view(each.dtype).view(each.shape)
+        for each, offset in zip(tensors, offsets)
+    ]
