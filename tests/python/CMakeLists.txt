@@ -59,7 +59,7 @@ if(WEIGHTMESH_TEST_ON_GPU OR has_cuda_13)
   set(stem ddp_nccl)
   set(nccl ${options} COMMAND ${nccl_python} -B ddp/${stem}_test.py --verbose)
   weightmesh_script_test(NAME python_${stem}_test TIER CI ${nccl} TwoRanks)
-  weightmesh_script_test(NAME python_${stem}_long_test TIER LONG ${nccl} EightRanks Torchrun Generated)
+  weightmesh_script_test(NAME python_${stem}_long_test TIER LONG ${nccl} FourRanks EightRanks Torchrun Generated)
   set(stem ddp_dealing_fsdp)
   weightmesh_script_test(NAME python_${stem}_test TIER LONG NEEDS module:transformers module:accelerate ${options}
     COMMAND ${nccl_python} -B dealing/${stem}_test.py --verbose)

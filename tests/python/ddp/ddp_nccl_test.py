@@ -92,6 +92,13 @@ class TwoRanks(NcclTest):
         )
 
 
+class FourRanks(NcclTest):
+    @unittest.skipIf(len(GPUS) < 4, "a machine needs two shards, each on two GPUs")
+    @mock.patch("launcher.launches.PATIENCE_SECONDS", 900)
+    def test_fsdp2_with_tensor_parallelism(self):
+        self.assert_job_is_right(4, ["tensor_parallel"])
+
+
 class EightRanks(NcclTest):
     # On two cores, 16 ranks need minutes to import PyTorch.
     @mock.patch("launcher.launches.PATIENCE_SECONDS", 900)

@@ -269,6 +269,28 @@ def hybrid_sharded():
     return fully_sharded((SIZE // LOCAL_SIZE, LOCAL_SIZE))
 
 
+def tensor_parallel():
+    """Pairs of ranks hold the same shard, as of a norm's weight, and one sends it to the other."""
+    from torch.distributed.fsdp import fully_shard
+    from torch.distributed.tensor import DTensor, Partial
+
+    class Halves(nn.Module):
+        def forward(self, x):
+            first, second = (
+                each.to_local(grad_placements=[Partial()]) for each in self.parameters()
+            )
+            return x * (first + second) / 2
+
+    init(device_id=GPU)
+    mesh = dist.init_device_mesh("cuda", (SIZE // 2, 2), mesh_dim_names=("shards", "tensor"))
+    model = Halves()
+    for name in "first", "second":  # each rank of a pair syncs one of them
+        zeros = DTensor.from_local(torch.zeros(SIZE, device=GPU), mesh["tensor"])
+        model.register_parameter(name, nn.Parameter(zeros))
+    train(fully_shard(model, mesh=mesh["shards"]))
+    return nn.ParameterList([(model.first.full_tensor() + model.second.full_tensor()) / 2])
+
+
 def half_precision():
     """Trains a bfloat16 model that is large enough to have its float32 copies on the host."""
     init()

@@ -104,8 +104,6 @@ def _allowed_missed_averages(script, job):
     weightmesh averages the machines' weights before a script evaluates or saves them, and warns if
     it cannot. Some patterns make that unavoidable.
     """
-    # Averages in every step, or of swapped weights, may exceed their share of the time.
-    is_frequent = any(script.has(f"evaluation on {x} interval", 1) for x in ("rank 0", "all ranks"))
     # There is no average while only some ranks have other weights in their model.
     swaps_alone = script.has("swap on rank 0") or script.has("swap for a save")
     # While rank 0 evaluates or saves, its neighbours begin the next step, and add their noise.
@@ -120,7 +118,6 @@ def _allowed_missed_averages(script, job):
     allowed = {  # by the words with which a warning gives its reason
         "swapped in": swaps_alone or script.has("no barrier before a reset"),
         "already replaced": script.has("no barrier before a reset"),
-        "of the time": is_frequent or script.has("swap on all ranks"),
     }
     return {
         report[0]: int(report[1])
