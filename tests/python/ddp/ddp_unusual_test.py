@@ -88,6 +88,10 @@ class Unusual(DdpTest):
         self.assert_ends(self.ddp("--local=2", UNUSUAL, "evaluates_while_rank_0_lags"), 0)
         self.assert_equal_on([0, 1], "evaluated")
 
+    def test_a_restored_backup_gets_the_average_of_the_running_statistics_again(self):
+        self.assert_healthy(self.ddp("--local=2", UNUSUAL, "restores_old_statistics"))
+        self.assert_equal_on([0, 1], "evaluated")
+
     def test_a_rank_that_has_voted_for_an_average_is_never_taken_for_a_lagging_loop(self):
         options = "--local=3", "--regime=pretraining"
         self.assert_healthy(self.ddp(*options, UNUSUAL, "evaluates_twice_after_a_resume"))

@@ -71,6 +71,23 @@ def restores_on_one_machine():
     until_synced(net, step)
 
 
+def restores_old_statistics():
+    """Rank 0 restores a copy of its model from before the average, with its running statistics."""
+    net = torch.nn.Sequential(torch.nn.Linear(8, 8), torch.nn.BatchNorm1d(8))
+    model, optimizer = DistributedDataParallel(net), torch.optim.SGD(net.parameters(), 0.01)
+    for _ in range(4):
+        model.zero_grad()
+        model(torch.randn(4, 8) + RANK).pow(3).sum().backward()
+        optimizer.step()
+    tensors = [*net.parameters(), *net.buffers()]
+    backup = [unseen(each).clone() for each in tensors]
+    model.eval()
+    for each, old in zip(tensors, backup) if RANK == 0 else ():
+        unseen(each).copy_(old)
+    with torch.no_grad():
+        note("evaluated", model(torch.ones(2, 8)).tolist())
+
+
 def evaluates_while_rank_0_lags():
     """Rank 0 evaluates a step earlier, while the others wait with Lookahead's first pull."""
     net = torch.nn.Linear(8, 8)

@@ -15,6 +15,7 @@ from __future__ import annotations
 import contextlib
 import mmap
 import tempfile
+from typing import Collection, Iterator
 
 import torch
 
@@ -36,6 +37,15 @@ class Backups:
         self._watch, self._replica = watch, replica
         self._has_global_model = local_rank == 0 or replica.is_sharded
         self._copy: list[torch.Tensor] = []  # in the order of WeightWatch.parameters
+        # Each running statistic, with its values before and after the last average.
+        self._statistics: list[tuple[torch.Tensor, torch.Tensor, torch.Tensor]] = []
+
+    @contextlib.contextmanager
+    def averaging(self, statistics: Collection[torch.Tensor]) -> Iterator[None]:
+        """Surrounds an average, and notes how it changes these running statistics."""
+        before = [each.clone() for each in statistics]
+        yield
+        self._statistics = [(each, old, each.clone()) for each, old in zip(statistics, before)]
 
     def before_average(self, now: WeightSample) -> None:
         """Copies the weights to the host's memory, or else to its disk."""
@@ -54,6 +64,7 @@ class Backups:
 
     def free(self) -> None:
         self._copy.clear()
+        self._statistics.clear()
 
     def redo_average(self, now: WeightSample) -> bool:
         """Writes the average back into weights that the script has restored from a backup.
@@ -63,6 +74,8 @@ class Backups:
         watch = self._watch
         if (restored := watch.restored(now)) is None:
             return False
+        for own, old, averaged in self._statistics:
+            own.data.copy_(torch.where(own == old, averaged, own))
         # These parameters have exactly their values from before the average.
         outdated = restored.outdated_parameters()
         is_sparse_edit = restored.has_mostly_old_elements()

@@ -71,6 +71,16 @@ class Equalizer:
         step, now = self._passes.step, self.watch.sample()
         self.backups.before_average(now)
         self.watch.before_average(now)
+        with self.backups.averaging(self._models.statistics().values()):
+            self._catch_up(step, votes)
+            self._replica.average()
+            is_equal = self._verify(key, self._models.broadcast_buffers(), self.watch.parameters)
+        self.watch.after_average(key.step)
+        self.averaged_step = step if is_equal and key.step == step else -1
+        self.averaged_ranks = len(votes)
+        return is_equal
+
+    def _catch_up(self, step: int, votes: dict[int, Vote]) -> None:
         # The Mesh first catches up with the script's step, but only if all machines are at the same
         # step. A machine that is ahead would wait for the next sync of the others.
         is_in_step = len({(each.step, each.mesh_step) for each in votes.values()}) == 1
@@ -80,12 +90,6 @@ class Equalizer:
         elif self._agent.is_joining and any(x.mesh_step > mesh_step for x in votes.values()):
             # The step of a late machine's weights may have had its average already.
             self._replica.advance_to(mesh_step + 1 - self._replica.config.step_offset)
-        self._replica.average()
-        is_equal = self._verify(key, self._models.broadcast_buffers(), self.watch.parameters)
-        self.watch.after_average(key.step)
-        self.averaged_step = step if is_equal and key.step == step else -1
-        self.averaged_ranks = len(votes)
-        return is_equal
 
     def average_swapped_weights(self, key: Key, votes: dict[int, Vote]) -> bool:
         """Averages swapped-in weights directly. Returns whether the checksums agree afterwards.
