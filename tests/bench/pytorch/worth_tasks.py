@@ -93,6 +93,14 @@ def _draw_points(teacher: Tensor, count: int, rng: torch.Generator) -> tuple[Ten
     return points, (points @ teacher).argmax(1)
 
 
+def _draw_by_site(teacher: Tensor, count: int, rng: torch.Generator) -> tuple[Tensor, Tensor]:
+    """Row k has a class that equals k modulo 4. So each of four replicas sees only its own."""
+    points, labels = _draw_points(teacher, 4 * count, rng)
+    sites = [(labels % 4 == site).nonzero()[: count // 4, 0] for site in range(4)]
+    rows = torch.stack(sites, dim=1).flatten()
+    return points[rows], labels[rows]
+
+
 class _Recurrent(nn.Module):
     def __init__(self) -> None:
         super().__init__()
@@ -267,6 +275,17 @@ TASKS = {
         _classes_loss,
         steps=200,
         batch=256,
+        rate=0.003,
+        tested=20_000,
+        clips=False,
+    ),
+    "sites": Task(
+        _student,
+        _teacher,
+        _draw_by_site,
+        _classes_loss,
+        steps=600,
+        batch=128,
         rate=0.003,
         tested=20_000,
         clips=False,

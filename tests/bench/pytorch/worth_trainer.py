@@ -27,6 +27,7 @@ MESHES: dict[str, dict[str, Any]] = {
     "default": {},
     "auto": {"local_steps": "auto"},
     "auto-slow": {"local_steps": "auto"},
+    "auto-unshared": {"local_steps": "auto", "share_moments": False},
     "auto-mod8": {"local_steps": "auto", "wire": "mod8"},
 }
 
