@@ -4,8 +4,8 @@ The files in locks/ fix each download by its SHA-256. As a program, which needs 
 
   conda_forge.py PREFIX FILE.lock           installs the files of a lock
   conda_forge.py PREFIX PACKAGE...          installs the newest releases of any packages
-  conda_forge.py --lock HOST [PROCESSOR]    locks the newest files for a build on the processor
-                                            HOST, or for its cross-compiler
+  conda_forge.py --lock HOST [TARGET]       locks the newest files for a build on the processor
+                                            HOST, or of its compiler for a processor or for cuda
 """
 
 # recipe.py builds the wheels with these packages if the machine's own compiler or libraries do not
@@ -15,6 +15,7 @@ The files in locks/ fix each download by its SHA-256. As a program, which needs 
 # A build calls `fetch`. Unless the prefix has the file "complete", that runs this file as a child
 # program, which calls `_install`. `_write_lock` is for maintainers. A *record* is rattler's
 # description of one package file, and the *host* is the processor of the building machine.
+# The compiler for another *target* than the host needs another GCC, so it has a prefix of its own.
 
 from __future__ import annotations
 
@@ -38,7 +39,16 @@ FETCHER = "py-rattler==0.25.0"  # the last release for Python 3.8
 _CHANNEL_VARIABLE = "WEIGHTMESH_CONDA_CHANNEL"
 _HERE = Path(__file__).resolve().parent
 _PLATFORMS = {"x86_64": "linux-64", "aarch64": "linux-aarch64"}
-_CROSS_PACKAGES = "gxx_impl_{platform}=14", "sysroot_{platform}=" + GLIBC
+_CROSS_PACKAGES = "gxx_impl_{platform}>=15", "sysroot_{platform}=" + GLIBC
+# What CUDA 12 compiles loads on drivers from 525 on, and on the V100. CUDA 13 would need driver 580.
+_CUDA_PACKAGES = (
+    "cuda-crt-dev_{platform}=12.9",
+    "cuda-cudart-dev_{platform}=12.9",
+    "cuda-nvcc-dev_{platform}=12.9",
+    "cuda-nvcc-tools=12.9",
+    "gxx_impl_{platform}=14",  # the newest that this nvcc takes; it only preprocesses the kernels
+    "sysroot_{platform}=" + GLIBC,
+)
 
 
 class FetchError(Exception):
@@ -58,35 +68,37 @@ def _lines_of(file: Path) -> list[str]:
     return [line for line in lines if line and not line.startswith("#")]
 
 
-def packages_for(host: str, cross_processor: str | None = None) -> list[str]:
-    """The packages for a build on the processor `host`, or only a cross-compiler."""
-    if cross_processor:
-        return [each.format(platform=_PLATFORMS[cross_processor]) for each in _CROSS_PACKAGES]
+def packages_for(host: str, target: str | None = None) -> list[str]:
+    """The packages for a build on the processor `host`, or only its compiler for `target`."""
+    if target == "cuda":
+        return [each.format(platform=_PLATFORMS[host]) for each in _CUDA_PACKAGES]
+    if target:
+        return [each.format(platform=_PLATFORMS[target]) for each in _CROSS_PACKAGES]
     lists = _HERE / "conda_packages.txt", _HERE.parent / "docker/gpu_packages.txt"
     return [line.format(platform=_PLATFORMS[host]) for file in lists for line in _lines_of(file)]
 
 
-def lock_of(host: str, cross_processor: str | None = None) -> Path:
+def lock_of(host: str, target: str | None = None) -> Path:
     """The file that locks those packages."""
-    name = f"{host}-for-{cross_processor}" if cross_processor else host
+    name = f"{host}-for-{target}" if target else host
     return _HERE / f"locks/{name}.lock"
 
 
-def fetch(cross_processor: str | None = None) -> Path:
+def fetch(target: str | None = None) -> Path:
     """Returns the folder in which the packages are installed. Only the first call downloads.
 
-    With `cross_processor` it is another folder, which has only a compiler for that processor.
+    With `target` it is another folder, which has only a compiler for that processor, or nvcc for "cuda".
     """
     if not serves_this_machine():
         raise FetchError("its packages need Linux with glibc, on x86-64 or aarch64")
     cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache").resolve()
     cache /= "weightmesh/conda-forge"
-    locked = lock_of(platform.machine(), cross_processor)
+    locked = lock_of(platform.machine(), target)
     if locked.exists():
         wanted, content = [str(locked)], _lines_of(locked)
     else:
         print(f"There is no {locked}, so the build takes the newest packages", flush=True)
-        wanted = content = packages_for(platform.machine(), cross_processor)
+        wanted = content = packages_for(platform.machine(), target)
     # The folder is named after its contents, so another list of packages gets another one.
     prefix = cache / hashlib.sha256(" ".join(content).encode()).hexdigest()[:12]
     try:
@@ -162,18 +174,18 @@ async def _install(prefix: Path, wanted: list[str]) -> None:
     (prefix / "complete").touch()
 
 
-async def _write_lock(host: str, cross_processor: str | None = None) -> None:
-    packages = packages_for(host, cross_processor)
+async def _write_lock(host: str, target: str | None = None) -> None:
+    packages = packages_for(host, target)
     with tempfile.TemporaryDirectory() as cache:
         records = await _solve(packages, host, Path(cache))
     lines = [
         "# The files of https://conda.anaconda.org/conda-forge, with SHA-256 and licence.",
-        f"# Written by: conda_forge.py --lock {host} {cross_processor or ''}".rstrip(),
+        f"# Written by: conda_forge.py --lock {host} {target or ''}".rstrip(),
         f"# For: {' '.join(packages)}",
     ]
     for each in sorted(records, key=lambda record: record.file_name):
         lines.append(f"{each.subdir}/{each.file_name} {each.sha256.hex()} {each.license}")
-    lock_of(host, cross_processor).write_text("\n".join([*lines, ""]), encoding="utf-8")
+    lock_of(host, target).write_text("\n".join([*lines, ""]), encoding="utf-8")
 
 
 if __name__ == "__main__":

@@ -33,8 +33,8 @@ from typing import Iterator, Mapping
 import conda_forge
 from build_settings import Settings
 
-_CMAKE_MIN = 3, 25
-_CUDA_MAJOR = 12  # the CUDA release that the wheels are built with; conda_packages.txt says why
+_CMAKE_MIN = 4, 4
+_CUDA_MAJOR = 12  # the CUDA release that the wheels are built with; conda_forge.py says why
 _BYTES_PER_COMPILER = 2 << 30  # the memory that one compiler process may need
 _COMPILERS_MAX = 8  # a container or a login node shows more cores than one user may take
 _MEMORY_LIMITS = "/sys/fs/cgroup/memory.max", "/sys/fs/cgroup/memory/memory.limit_in_bytes"
@@ -146,11 +146,12 @@ def _compiler(prefix: Path, name: str, processor: str = platform.machine()) -> P
     return prefix / f"bin/{processor}-conda-linux-gnu-{name}"
 
 
-def _fetched_nvcc(prefix: Path) -> dict[str, object]:
+def _fetched_nvcc() -> dict[str, object]:
     """CMake's definitions for conda-forge's nvcc.
 
     It gets conda-forge's g++ and headers, because the system's may be too new for it.
     """
+    prefix = conda_forge.fetch("cuda")
     return {
         "WEIGHTMESH_CUDA": "ON",
         "WEIGHTMESH_CUDA_INCLUDE": next(prefix.glob("targets/*/include")),
@@ -159,15 +160,17 @@ def _fetched_nvcc(prefix: Path) -> dict[str, object]:
     }
 
 
-def _portable(prefix: Path, compilers: Path, processor: str) -> Toolchain:
+def _portable(nvcc: Mapping[str, object], settings: Settings) -> Toolchain:
     """The toolchain that takes nothing from this machine, so that the wheel runs on others.
 
-    In a cross-build, `compilers` is another prefix with the cross-compiler. nvcc still comes from
-    `prefix`, because the GPU kernels are the same for every processor.
+    A cross-build takes its compiler from another prefix. nvcc stays the same, because the GPU
+    kernels are the same for every processor.
     """
+    prefix, processor = conda_forge.fetch(), settings.processor
+    compilers = conda_forge.fetch(processor) if settings.is_cross else prefix
     target = compilers / f"{processor}-conda-linux-gnu"
     definitions = {
-        **_fetched_nvcc(prefix),
+        **nvcc,
         "CMAKE_C_COMPILER": _compiler(compilers, "gcc", processor),
         "CMAKE_CXX_COMPILER": _compiler(compilers, "g++", processor),
         "CMAKE_CXX_FLAGS": f'-isystem "{prefix}/include"',
@@ -181,7 +184,6 @@ def _portable(prefix: Path, compilers: Path, processor: str) -> Toolchain:
         "CMAKE_PREFIX_PATH": prefix,
         "CMAKE_SHARED_LINKER_FLAGS": "-Wl,--as-needed,-z,defs",
         # Use conda-forge's own linker, and none that this machine has.
-        "WEIGHTMESH_LLD": "OFF",
         "WEIGHTMESH_MOLD": "OFF",
     }
     if processor != platform.machine():
@@ -208,16 +210,14 @@ def candidates(settings: Settings, failures: list[str]) -> Iterator[Toolchain]:
         yield Toolchain("the system's toolchain and nvcc", definitions, os.environ)
     if choice != "system":
         try:
-            prefix = conda_forge.fetch()
-            compilers = conda_forge.fetch(processor) if settings.is_cross else prefix
+            fetched = _fetched_nvcc()
+            if tries_system:
+                name = "the system's toolchain and conda-forge's nvcc"
+                yield Toolchain(name, fetched, os.environ)
+            yield _portable(fetched, settings)
         except conda_forge.FetchError as error:
             failures.append(f"Cannot fetch from conda-forge: {error}")
             print(failures[-1], flush=True)
-        else:
-            if tries_system:
-                name = "the system's toolchain and conda-forge's nvcc"
-                yield Toolchain(name, _fetched_nvcc(prefix), os.environ)
-            yield _portable(prefix, compilers, processor)
     if tries_system or choice == "system":
         definitions = {"WEIGHTMESH_CUDA": "AUTO"}
         yield Toolchain("the system's toolchain", definitions, os.environ, processor=processor)

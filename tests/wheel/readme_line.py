@@ -52,15 +52,17 @@ def install(root, folder):
 
 def build_double(home):
     """Builds the mock driver with the compiler that pip has fetched, to suit the root's glibc."""
-    (compiler,) = home.glob(".cache/weightmesh/conda-forge/*/bin/*-linux-gnu-g++")
+    prefixes = home / ".cache/weightmesh/conda-forge"
+    (cmake,) = prefixes.glob("*/bin/cmake")  # nvcc's prefix has an older compiler
+    (compiler,) = cmake.parent.glob("*-linux-gnu-g++")
     sources, double = ROOT / "tests/gpu_double", home / "double"
     double.mkdir()
-    (cuda_12,) = compiler.parents[1].glob("targets/*/include")
+    (cuda_12,) = (path.parent for path in prefixes.glob("*/targets/*/include/cuda.h"))
     cuda_13 = (
         pathlib.Path(shutil.which("nvcc") or "/usr/local/cuda/bin/nvcc").parents[1] / "include"
     )
     headers = cuda_13 if list(home.glob("venv/lib/*/site-packages/nvidia/cu13")) else cuda_12
-    common = [compiler, "-std=c++20", "-O1", "-w", "-ffp-contract=off", "-shared", "-fPIC"]
+    common = [compiler, "-std=c++23", "-O1", "-w", "-ffp-contract=off", "-shared", "-fPIC"]
     common += ["-pthread", "-static-libstdc++", "-Wl,--exclude-libs,ALL", f"-I{ROOT}"]
     listed = re.search(r"gpu_double SHARED([^)]*)", (sources / "CMakeLists.txt").read_text())[1]
     driver = [*re.sub(r"(\w+\.c)\b", r"-xc \1 -xnone", listed).split(), f"-I{cuda_13}", "-ldl"]

@@ -104,9 +104,9 @@ class Choice(WithToolchains):
 
     def test_pip_brings_the_tools_that_are_old_or_missing(self):
         os.environ["WEIGHTMESH_TOOLCHAIN"] = "system"
-        self.program("bin/cmake", "echo cmake version 3.22.1")
-        self.assertEqual(EmptyWheel().get_requires_for_build_wheel(), ["cmake>=3.25", "ninja"])
-        self.program("bin/cmake", "echo cmake version 4.0.0")
+        self.program("bin/cmake", "echo cmake version 4.3.1")
+        self.assertEqual(EmptyWheel().get_requires_for_build_wheel(), ["cmake>=4.4", "ninja"])
+        self.program("bin/cmake", "echo cmake version 4.4.0")
         self.program("bin/ninja", "echo 1.11.1")
         self.assertEqual(EmptyWheel().get_requires_for_build_wheel(), [])
 
@@ -124,7 +124,7 @@ class Metadata(WithPrograms):
 
 class Locks(WithPrograms):
     def test_each_is_of_the_present_lists_and_has_a_hash_for_each_file(self):
-        for target in None, "aarch64":
+        for target in None, "aarch64", "cuda":
             _, _, wanted, *files = conda_forge.lock_of("x86_64", target).read_text().splitlines()
             self.assertEqual(wanted.split()[2:], conda_forge.packages_for("x86_64", target))
             self.assertTrue(files)
