@@ -1,10 +1,25 @@
 # weightmesh: the build. Options, compiler settings and the folders; each folder lists its sources.
-cmake_minimum_required(VERSION 3.25)
+cmake_minimum_required(VERSION 4.4)
 # The only place of the version. Programs, packages and images take it from this line.
 project(weightmesh VERSION 0.7.0 LANGUAGES C CXX
         DESCRIPTION "Shares the weights of data-parallel replicas by segment-wise gossip")
 if(NOT CMAKE_SYSTEM_NAME STREQUAL "Linux")
   message(FATAL_ERROR "weightmesh runs on Linux only, and this builds for ${CMAKE_SYSTEM_NAME}")
+endif()
+
+# tests/README.md lists the minimal versions, too.
+function(weightmesh_require name found minimal)
+  if(found AND found VERSION_LESS minimal)
+    message(FATAL_ERROR "weightmesh needs ${name} ${minimal} or newer, and this machine has ${found}. Install with "
+                        "pip, which fetches what is missing (client/docs/install.md), or see tests/README.md")
+  endif()
+endfunction()
+if(CMAKE_CXX_COMPILER_ID STREQUAL "Clang")
+  weightmesh_require(clang++ "${CMAKE_CXX_COMPILER_VERSION}" 22)
+elseif(CMAKE_CXX_COMPILER_ID STREQUAL "GNU" AND CMAKE_CROSSCOMPILING)
+  weightmesh_require(g++ "${CMAKE_CXX_COMPILER_VERSION}" 15)  # the cross-compiler that deploy/wheel/locks names
+elseif(CMAKE_CXX_COMPILER_ID STREQUAL "GNU")
+  weightmesh_require(g++ "${CMAKE_CXX_COMPILER_VERSION}" 16)
 endif()
 
 option(WEIGHTMESH_BUILD_TESTS "Build the tests (needs GoogleTest)" ON)
@@ -27,10 +42,11 @@ if(NOT multi_config AND NOT CMAKE_BUILD_TYPE)
   set(CMAKE_BUILD_TYPE Release CACHE STRING "Debug, Release, RelWithDebInfo" FORCE)
 endif()
 
-set(CMAKE_CXX_STANDARD 20)
+set(CMAKE_CXX_STANDARD 23)
 set(CMAKE_CXX_STANDARD_REQUIRED ON)
 set(CMAKE_CXX_EXTENSIONS OFF)
-set(CMAKE_C_STANDARD 11)
+set(CMAKE_CXX_SCAN_FOR_MODULES OFF)  # there are none, and the scan would cost a run of the preprocessor for each file
+set(CMAKE_C_STANDARD 23)
 set(CMAKE_EXPORT_COMPILE_COMMANDS ON)
 set(CMAKE_RUNTIME_OUTPUT_DIRECTORY ${CMAKE_BINARY_DIR}/bin)
 set(CMAKE_LIBRARY_OUTPUT_DIRECTORY ${CMAKE_BINARY_DIR}/lib)
@@ -38,17 +54,13 @@ set(CMAKE_LIBRARY_OUTPUT_DIRECTORY ${CMAKE_BINARY_DIR}/lib)
 # All targets use -pthread, because targets that share a precompiled header must have the same options.
 add_compile_options(-Wall -Wextra -pthread)
 add_link_options(-pthread)
-# With precompiled headers g++ 12 reports overruns in its own std::string that do not exist. clang++ and the
-# address sanitizer find real ones.
+# The Abseil of Debian 12 includes <ciso646>, in which libstdc++ has a #warning.
+add_compile_options(-Wno-cpp)
 if(CMAKE_CXX_COMPILER_ID STREQUAL "GNU")
-  set(wrong array-bounds restrict stringop-overflow stringop-overread)
   # g++ takes the files that a unity build includes for headers.
   if(CMAKE_UNITY_BUILD)
-    list(APPEND wrong subobject-linkage)
+    add_compile_options($<$<COMPILE_LANGUAGE:CXX>:-Wno-subobject-linkage>)
   endif()
-  foreach(warning IN LISTS wrong)
-    add_compile_options($<$<COMPILE_LANGUAGE:CXX>:-Wno-${warning}>)
-  endforeach()
   # g++ collects its garbage only above 1 GB, which saves a tenth of its time.
   if(WEIGHTMESH_QUICK_BUILD)
     add_compile_options(--param=ggc-min-heapsize=1000000)
@@ -90,14 +102,11 @@ elseif(NOT WEIGHTMESH_SANITIZER STREQUAL "")
                       "give address, thread, fuzzer, or nothing")
 endif()
 
-# Use the faster linker mold if it is installed. g++ supports it since version 12.
+# Use the faster linker mold if it is installed.
 find_program(WEIGHTMESH_MOLD mold)
-find_program(WEIGHTMESH_LLD ld.lld)
-mark_as_advanced(WEIGHTMESH_MOLD WEIGHTMESH_LLD)
+mark_as_advanced(WEIGHTMESH_MOLD)
 if(WEIGHTMESH_QUICK_BUILD AND WEIGHTMESH_MOLD)
-  add_link_options(-fuse-ld=mold)
-elseif(WEIGHTMESH_QUICK_BUILD AND WEIGHTMESH_LLD)
-  add_link_options(-fuse-ld=lld)
+  set(CMAKE_LINKER_TYPE MOLD)
 endif()
 
 # Use ccache if it is installed. These settings make it work with precompiled headers and across build folders.
@@ -124,61 +133,10 @@ if(EXISTS /etc/debian_version AND CMAKE_LIBRARY_ARCHITECTURE)
 endif()
 include(GNUInstallDirs)
 
-# Does what CMAKE_UNITY_BUILD does, but with paths relative to the root. CMake writes absolute paths, so the
-# compiler cache would not work across clones.
-function(weightmesh_unite_sources folder)
-  get_property(subfolders DIRECTORY ${folder} PROPERTY SUBDIRECTORIES)
-  foreach(subfolder IN LISTS subfolders)
-    weightmesh_unite_sources(${subfolder})
-  endforeach()
-  get_property(targets DIRECTORY ${folder} PROPERTY BUILDSYSTEM_TARGETS)
-  foreach(target IN LISTS targets)
-    get_target_property(unite ${target} UNITY_BUILD)
-    if(unite)
-      weightmesh_unite_target(${target} ${folder})
-    endif()
-  endforeach()
-endfunction()
-
-# Each run of the compiler costs seconds for the libraries' headers and templates, so few large runs are fastest.
-function(weightmesh_unite_target target folder)
-  set(files_at_once_max 30)
-  set_target_properties(${target} PROPERTIES UNITY_BUILD OFF)
-  get_target_property(sources ${target} SOURCES)
-  set(kept "")
-  set(united "")
-  foreach(source IN LISTS sources)
-    cmake_path(ABSOLUTE_PATH source BASE_DIRECTORY ${folder} NORMALIZE OUTPUT_VARIABLE path)
-    cmake_path(IS_PREFIX CMAKE_BINARY_DIR ${path} apart)
-    foreach(property IN ITEMS SKIP_UNITY_BUILD_INCLUSION COMPILE_DEFINITIONS COMPILE_OPTIONS)
-      get_source_file_property(value ${path} TARGET_DIRECTORY ${target} ${property})
-      if(value)
-        set(apart ON)
-      endif()
-    endforeach()
-    if(apart OR NOT source MATCHES "\\.cc$")
-      list(APPEND kept ${source})
-    else()
-      cmake_path(RELATIVE_PATH path BASE_DIRECTORY ${CMAKE_SOURCE_DIR})
-      list(APPEND united "#include \"${path}\"\n")
-    endif()
-  endforeach()
-  list(LENGTH united count)
-  if(count LESS 2)
-    return()
-  endif()
-  math(EXPR batches "(${count} - 1) / ${files_at_once_max} + 1")
-  math(EXPR size "(${count} - 1) / ${batches} + 1")
-  math(EXPR last "${count} - 1")
-  foreach(first RANGE 0 ${last} ${size})
-    list(SUBLIST united ${first} ${size} batch)
-    list(JOIN batch "" includes)
-    math(EXPR number "${first} / ${size}")
-    file(CONFIGURE OUTPUT united/${target}_${number}.cc CONTENT "${includes}" @ONLY)
-    list(APPEND kept ${CMAKE_BINARY_DIR}/united/${target}_${number}.cc)
-  endforeach()
-  set_target_properties(${target} PROPERTIES SOURCES "${kept}")
-endfunction()
+# Each run of the compiler costs seconds for the libraries' headers and templates, so few large runs are fastest. With
+# relative paths in the unity files, the compiler cache works across clones.
+set(CMAKE_UNITY_BUILD_BATCH_SIZE 30)
+set(CMAKE_UNITY_BUILD_RELOCATABLE ON)
 
 find_package(Threads REQUIRED)
 find_path(WEIGHTMESH_XXHASH_INCLUDE xxhash.h REQUIRED)
@@ -188,22 +146,10 @@ if(WEIGHTMESH_CLIENT_ONLY)
   foreach(folder IN ITEMS proto cuda client)
     add_subdirectory(${folder})
   endforeach()
-  weightmesh_unite_sources(${CMAKE_SOURCE_DIR})
   return()
 endif()
 
-# The minimal versions are those of Debian 12. tests/README.md lists them, too.
-function(weightmesh_require name found minimal)
-  if(found AND found VERSION_LESS minimal)
-    message(FATAL_ERROR "The daemon needs ${name} ${minimal} or newer, and this machine has ${found}. Build on "
-                        "Debian 12 or 13, or install with pip, which fetches what is missing (client/docs/install.md)")
-  endif()
-endfunction()
-if(CMAKE_CXX_COMPILER_ID STREQUAL "GNU")
-  weightmesh_require(g++ "${CMAKE_CXX_COMPILER_VERSION}" 12)
-elseif(CMAKE_CXX_COMPILER_ID STREQUAL "Clang")
-  weightmesh_require(clang++ "${CMAKE_CXX_COMPILER_VERSION}" 14)
-endif()
+# The minimal versions of the libraries are those of Debian 12.
 find_package(absl CONFIG REQUIRED)
 weightmesh_require(Abseil "${absl_VERSION}" 20220623)
 find_package(spdlog CONFIG REQUIRED)
@@ -255,5 +201,3 @@ if(WEIGHTMESH_BUILD_TESTS)
   enable_testing()
   add_subdirectory(tests)
 endif()
-
-weightmesh_unite_sources(${CMAKE_SOURCE_DIR})

@@ -157,10 +157,8 @@ if(CMAKE_SYSTEM_PROCESSOR MATCHES "^(x86_64|AMD64)$")
     src/weights/code_kernels_avx2.cc src/weights/code_kernels_avx512.cc src/weights/kernels_avx2.cc src/weights/kernels_avx512.cc)
   set_source_files_properties(src/weights/code_kernels_avx2.cc PROPERTIES COMPILE_OPTIONS "-O3;-mavx2;-mfma")
   set_source_files_properties(src/weights/kernels_avx2.cc PROPERTIES COMPILE_OPTIONS "-O3;-mavx2")
-  # g++ 12 takes its own header's undefined vectors for a mistake.
   set_property(SOURCE src/weights/kernels_avx512.cc src/weights/code_kernels_avx512.cc PROPERTY COMPILE_OPTIONS
-    -O3 -mfma -mavx512f -mavx512bw -mavx512vl -mavx512dq
-    "$<$<CXX_COMPILER_ID:GNU>:-Wno-uninitialized;-Wno-maybe-uninitialized>")
+    -O3 -mfma -mavx512f -mavx512bw -mavx512vl -mavx512dq)
 endif()
 # These change no result. Without the first, g++ does not vectorize a choice between two sums. Without
 # the second, a short loop may cross a cache line, which costs a publish up to a tenth of its time.

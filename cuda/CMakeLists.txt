@@ -5,7 +5,7 @@ set(WEIGHTMESH_CUDA AUTO CACHE STRING
     "Build the kernels for GPUs: ON, OFF, or AUTO (if nvcc of the CUDA Toolkit works)")
 set_property(CACHE WEIGHTMESH_CUDA PROPERTY STRINGS AUTO ON OFF)
 find_program(WEIGHTMESH_NVCC nvcc PATHS /usr/local/cuda/bin)
-set(WEIGHTMESH_NVCC_FLAGS "" CACHE STRING "A list of further options for nvcc, such as -ccbin=g++-12")
+set(WEIGHTMESH_NVCC_FLAGS "" CACHE STRING "A list of further options for nvcc, such as -ccbin=/usr/bin/g++")
 mark_as_advanced(WEIGHTMESH_NVCC WEIGHTMESH_NVCC_FLAGS)
 set(nvcc ${WEIGHTMESH_NVCC} ${WEIGHTMESH_NVCC_FLAGS} -fatbin -std=c++17 -Wno-deprecated-gpu-targets)
 
@@ -28,7 +28,8 @@ else()
     if(status EQUAL 0)
       set(WEIGHTMESH_WORKING_NVCC "${nvcc}" CACHE INTERNAL "The command that has compiled an empty kernel")
     else()
-      set(problem "${WEIGHTMESH_NVCC} fails on an empty kernel (${status}): set WEIGHTMESH_NVCC to another\n${told}")
+      string(CONCAT problem "${WEIGHTMESH_NVCC} fails on an empty kernel (${status}): name an older g++ in the "
+                            "environment variable NVCC_CCBIN, or set WEIGHTMESH_NVCC to another nvcc\n${told}")
     endif()
   endif()
 endif()

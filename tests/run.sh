@@ -203,17 +203,15 @@ build_tests() {
 
 # run_tests BUILD CTEST_OPTION...: runs tests of build/BUILD. $run names the results, if it is set.
 run_tests() {
-  local name=${run:-$1} prefix=()
+  local name=${run:-$1}
   local results=$PWD/build/$1/$name.xml
-  # ThreadSanitizer of g++ 12 fails with the larger address randomisation of newer kernels.
-  if [ "$1" = tsan ] && setarch -R true 2>/dev/null; then prefix=(setarch -R); fi
   rm -f "$results"
   # Thousands of processes import the package, and none may write bytecode.
   /usr/bin/python3 -m compileall -q client/python/weightmesh
   summary+=("$results")
   # Many tests mostly wait, so more run than there are cores. By default CTest keeps only the first kilobyte of a
   # test's output, and skips come later.
-  timed "tests: $name" "${prefix[@]}" ctest --test-dir "build/$1" --output-on-failure --no-label-summary \
+  timed "tests: $name" ctest --test-dir "build/$1" --output-on-failure --no-label-summary \
     --parallel $((jobs + 1)) --output-junit "$results" --test-output-size-passed 100000000 \
     --test-output-size-failed 100000000 "${@:2}"
 }

@@ -21,7 +21,7 @@ jobs:
         run: python3 -m pip install --target "$RUNNER_TEMP/cuda" 'cuda-toolkit[nvcc,cudart,cccl,crt,nvvm]==13.0.2'
       - name: Run the gate on Debian 12, with the right to make network namespaces
         run: >-
-          docker run --rm --init --privileged --shm-size 4g --env CI --volume "$PWD:/src:ro"
+          docker run --rm --init --privileged --shm-size 4g --env CI --env NVCC_CCBIN=/usr/bin/g++ --volume "$PWD:/src:ro"
           --volume "$RUNNER_TEMP/cuda/nvidia/cu13:/usr/local/cuda:ro" buildpack-deps:bookworm-scm
-          sh -c 'cp -r /src /weightmesh && /weightmesh/.ci/run &&
-          grep HAS_CUDA:INTERNAL=ON /weightmesh/build/release/CMakeCache.txt'
+          sh -c 'cp -r /src /weightmesh && cd /weightmesh && deploy/install_packages.sh toolchain &&
+          deploy/install_toolchain.sh && .ci/run && grep HAS_CUDA:INTERNAL=ON build/release/CMakeCache.txt'

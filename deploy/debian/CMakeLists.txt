@@ -12,6 +12,20 @@ mark_as_advanced(WEIGHTMESH_GZIP)
 
 install(TARGETS weightmeshd weightmeshctl RUNTIME COMPONENT daemon)
 
+# The programs need their compiler's libstdc++. Unless that is the system's, they get a private copy. Linked statically,
+# it would be a second one beside that which gRPC loads.
+execute_process(COMMAND ${CMAKE_CXX_COMPILER} -print-file-name=libstdc++.so.6
+                OUTPUT_VARIABLE runtime OUTPUT_STRIP_TRAILING_WHITESPACE)
+file(REAL_PATH ${runtime} runtime)
+if(NOT runtime MATCHES "^/usr/lib(64|/${CMAKE_LIBRARY_ARCHITECTURE})?/libstdc")
+  set(copy ${CMAKE_CURRENT_BINARY_DIR}/libstdc++.so.6)
+  execute_process(COMMAND ${CMAKE_STRIP} --strip-unneeded --remove-section=.comment -o ${copy} ${runtime}
+                  COMMAND_ERROR_IS_FATAL ANY)
+  file(RPATH_REMOVE FILE ${copy})
+  install(FILES ${copy} DESTINATION lib/weightmesh COMPONENT daemon)
+  set_property(TARGET weightmeshd weightmeshctl APPEND PROPERTY INSTALL_RPATH $ORIGIN/../lib/weightmesh)
+endif()
+
 # man_page(<program> <section> <summary>)
 function(man_page program section summary)
   set(page ${manual}/${program}.${section}.gz)

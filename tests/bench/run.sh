@@ -118,6 +118,8 @@ build_benchmarks() (
       *) targets+=(weightmeshd gossip_trainer) ;;
     esac
   done
+  # Another revision may be older than this compiler's warnings.
+  [ "$1" = . ] || configuration+=(-DWEIGHTMESH_WERROR=OFF)
   cmake --preset release -DWEIGHTMESH_BUILD_TESTS=ON "${configuration[@]}" >/dev/null &&
     cmake --build "$build" --target "${targets[@]}"
 )

@@ -16,11 +16,11 @@ from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-CPP = ["-xc++", "-std=c++20", "-Wno-pragma-once-outside-header"]
-LANGUAGES = {".c": ["-xc", "-std=c11"], ".cc": CPP, ".h": CPP, ".hpp": CPP}
+CPP = ["-xc++", "-std=c++23", "-Wno-pragma-once-outside-header"]
+LANGUAGES = {".c": ["-xc", "-std=c23"], ".cc": CPP, ".h": CPP, ".hpp": CPP}
 # The cache: one empty file for each unit that has passed, named by its hash. All clones share it.
 PASSED = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "weightmesh/tidy")
-COMMAND = ["clang-tidy", "--quiet", "--config-file=.clang-tidy"]
+COMMAND = ["clang-tidy-22", "--quiet", "--config-file=.clang-tidy"]
 
 
 def configure(build: Path) -> dict[str, list[str]]:
@@ -56,7 +56,7 @@ def findings(files: list[Path], flags: list[str], rules: bytes) -> str:
     if len(files) > 1:
         main = os.devnull
         flags = flags + [f"--include={file.resolve()}" for file in files]
-    expanded = subprocess.run(["clang", "-E", *flags, main], capture_output=True)
+    expanded = subprocess.run(["clang-22", "-E", *flags, main], capture_output=True)
     if expanded.returncode != 0:
         return expanded.stderr.decode()
     text = b"".join(map(Path.read_bytes, files)) + expanded.stdout.replace(os.getcwdb(), b"")
@@ -93,7 +93,10 @@ def check(files: list[Path], build: Path, jobs: int) -> bool:
     if not files:
         return True
     commands = configure(build)
-    rules = subprocess.check_output(["clang-tidy", "--version"])
+    # clang would take the standard library of Debian's own GCC, which is too old.
+    libgcc = Path(subprocess.check_output(["g++", "-print-libgcc-file-name"], text=True).strip())
+    gcc = f"--gcc-install-dir={libgcc.parent}"
+    rules = subprocess.check_output([COMMAND[0], "--version"])
     rules += Path(".clang-tidy").read_bytes() + Path(__file__).read_bytes()
     PASSED.mkdir(parents=True, exist_ok=True)
     # Nearly all of clang-tidy's time goes into the libraries' headers, so files share a run.
@@ -102,7 +105,7 @@ def check(files: list[Path], build: Path, jobs: int) -> bool:
         groups[file.parent.parts[:2], tuple(flags_of(file, commands))].append(file)
     with ThreadPoolExecutor(jobs) as pool:
         runs = [
-            pool.submit(check_together, group, list(flags), rules)
+            pool.submit(check_together, group, [gcc, *flags], rules)
             for (_, flags), group in groups.items()
         ]
     return all(run.result() for run in runs)

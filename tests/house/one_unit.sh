@@ -5,5 +5,5 @@
 #
 # Usage: one_unit.sh SOURCES BUILD COMPILER [OPTION]...
 set -euo pipefail
-cat "$2"/united/weightmesh_client_objects_*.cc |
-  "${@:3}" -std=c++20 -fsyntax-only -w -I"$1" -I"$1/client/include" -x c++ -
+cat "$2"/client/CMakeFiles/weightmesh_client_objects.dir/Unity/unity_*_cxx.cxx |
+  "${@:3}" -std=c++23 -fsyntax-only -w -I"$1" -I"$1/client/include" -x c++ -

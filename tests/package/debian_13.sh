@@ -30,10 +30,12 @@ inside() {
     mount -t proc proc "$0/proc"
     mount --rbind /dev "$0/dev"
     mount --rbind /sys "$0/sys"
-    exec chroot "$0" env -i --chdir=/src PATH=/usr/sbin:/usr/bin HOME=/root "${@:2}"' "$root" "$sources" "$@"
+    exec chroot "$0" env -i --chdir=/src PATH=/usr/local/bin:/usr/sbin:/usr/bin HOME=/root "${@:2}"' "$root" "$sources" "$@"
 }
 
-inside deploy/install_packages.sh
+inside deploy/install_packages.sh "build and run" test toolchain
+cp {,"$root"}/etc/ssl/certs/ca-certificates.crt  # this machine's network
+inside env {PIP_CERT,SSL_CERT_FILE}=/etc/ssl/certs/ca-certificates.crt deploy/install_toolchain.sh
 inside cmake --preset release -B /build --log-level=WARNING "$@"
 inside cmake --build /build --parallel "$jobs" -- -k 0
 # Debian 13 has another UCX, httplib, Abseil and OpenSSL.

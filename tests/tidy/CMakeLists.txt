@@ -1,10 +1,10 @@
 # Target tidy: clang-tidy on the core, and on code that handles memory shared with other processes. A file that
 # has passed and has not changed is not checked again, also in other builds with the same ccache.
-find_program(WEIGHTMESH_CLANG_TIDY clang-tidy)
+find_program(WEIGHTMESH_CLANG_TIDY clang-tidy-22)
 mark_as_advanced(WEIGHTMESH_CLANG_TIDY)
 if(NOT WEIGHTMESH_CLANG_TIDY OR NOT WEIGHTMESH_CCACHE)
   add_custom_target(tidy COMMAND ${CMAKE_COMMAND} -E false
-                    COMMENT "clang-tidy needs clang-tidy and ccache: deploy/install_packages.sh 'every check'")
+                    COMMENT "clang-tidy needs clang-tidy-22 and ccache: deploy/install_packages.sh 'every check'")
   return()
 endif()
 

@@ -7,8 +7,8 @@
 set -uo pipefail
 
 case " $* " in
-  *" --version "*) clang-tidy --version && cat "${BASH_SOURCE[0]}"; exit ;;
-  *" -E "*) exec clang++ "$@" ;;
+  *" --version "*) clang-tidy-22 --version && cat "${BASH_SOURCE[0]}"; exit ;;
+  *" -E "*) exec clang++-22 "$@" ;;
 esac
 
 source=
@@ -25,10 +25,10 @@ while [ $# -gt 0 ]; do
 done
 [ -n "$source" ] && [ -n "$object" ] || { echo "$0: needs SOURCE.cc and -o OBJECT" >&2; exit 2; }
 
-if ! found=$(clang-tidy --quiet "$source" -- "${flags[@]}" 2>&1); then
+if ! found=$(clang-tidy-22 --quiet "$source" -- "${flags[@]}" 2>&1); then
   grep -v 'warnings\{0,1\} generated\.$' <<<"$found" >&2
   exit 1
 fi
 # What a compiler leaves behind: the list of headers that -MF asks for, and an object, which must not
 # be empty for ccache to keep it.
-clang++ "${flags[@]}" "$source" -E -o /dev/null && echo "nothing found in $source" >"$object"
+clang++-22 "${flags[@]}" "$source" -E -o /dev/null && echo "nothing found in $source" >"$object"

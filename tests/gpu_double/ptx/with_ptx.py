@@ -24,7 +24,7 @@ def build_driver(options: argparse.Namespace, folder: Path) -> None:
     flags = ["-std=c++17", "-ptx", f"-arch=compute_{options.architecture}", f"-I{ROOT}"]
     subprocess.check_call([*options.nvcc.split(","), *flags, "-o", ptx, ROOT / "cuda/kernels.cu"])
     source.write_text(translate(ptx.read_text()))
-    flags = ["-std=c++20", "-Og", "-w", "-fwrapv", "-fno-strict-aliasing", "-ffp-contract=off"]
+    flags = ["-std=c++23", "-Og", "-w", "-fwrapv", "-fno-strict-aliasing", "-ffp-contract=off"]
     flags += ["-shared", "-fPIC", f"-Wl,--version-script={MOCK}/libcuda.map,-soname,libcuda.so.1"]
     flags += [f"-I{ROOT}", f"-I{options.include}", "-o", f"{folder}/libcuda.so.1"]
     objects = [name for name in options.objects.split(",") if Path(name).stem != "kernels.cc"]
