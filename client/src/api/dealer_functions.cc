@@ -113,7 +113,7 @@ bool weightmesh_dealer_apply(DealerHandle* handle, Bytes reports) noexcept {
 Bytes weightmesh_dealer_ledger(DealerHandle* handle, uint64_t step) noexcept {
   const Table table = handle->dealer.Ledger(step, handle->view);
   std::vector<uint64_t> numbers = {table.repeated};
-  numbers.insert(numbers.end(), table.owed.begin(), table.owed.end());
+  numbers.append_range(table.owed);
   return handle->Return(numbers);
 }
 

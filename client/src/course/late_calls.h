@@ -44,7 +44,7 @@ class LateCalls {
       return began_at_;
     }
     const auto is_past = [&](uint64_t meant_step) {
-      return meant_step < step && std::ranges::count(ended_steps_, meant_step) != 0;
+      return meant_step < step && std::ranges::contains(ended_steps_, meant_step);
     };
     uint64_t meant_step = began_at_ + iterations_;
     // A replica that has joined in mid-epoch may have run that epoch from its beginning. The

@@ -205,7 +205,7 @@ class Chooser {
     const Holder* best = *std::ranges::max_element(files, {}, TrainingScore);
     const auto yields = [&](const Holder* one) {
       const bool is_outdone = one->step >= best->step && TrainingScore(one) < TrainingScore(best);
-      return is_outdone || std::ranges::find(files, one) == files.end();
+      return is_outdone || !std::ranges::contains(files, one);
     };
     StartChoice choice = Make(WEIGHTMESH_RESUME, best, yields);
     // The daemons' choice stands only if it had the best file's true step, and no founder that
@@ -218,9 +218,8 @@ class Chooser {
   // Begins a new job from the weights of `givers`. All others give up theirs. Without givers, all
   // yield, and `best` is simply the first founder.
   StartChoice Begin(weightmesh_start_verdict verdict, const Holders& givers) const {
-    StartChoice choice = Make(verdict, givers.empty() ? all_[0] : givers[0], [&](const auto* one) {
-      return std::ranges::find(givers, one) == givers.end();
-    });
+    StartChoice choice = Make(verdict, givers.empty() ? all_[0] : givers[0],
+                              [&](const auto* one) { return !std::ranges::contains(givers, one); });
     // A step above 0 shows that the daemons have handed out trained weights.
     choice.enters_again = run_step_ != 0;
     return choice;

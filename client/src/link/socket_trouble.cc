@@ -63,8 +63,7 @@ bool HasListener(const std::string& path) {
   std::array<char, 256> buffer{};
   while (std::fgets(buffer.data(), buffer.size(), sockets.get()) != nullptr) {
     const std::string_view line = buffer.data();
-    if (line.ends_with(ending) && line.find(kListensOnStream) != std::string_view::npos)
-      return true;
+    if (line.ends_with(ending) && line.contains(kListensOnStream)) return true;
   }
   return false;
 }

@@ -140,7 +140,7 @@ Status Passes::Run() {
   if (applies_.empty() && encodes_.empty()) return {};
   Status status;
   RunUnlocked([&] {
-    read_.insert(read_.end(), written_.begin(), written_.end());  // a write also reads
+    read_.append_range(written_);  // a write also reads
     Touch(std::exchange(read_, {}), /*writes=*/false);
     Touch(std::exchange(written_, {}), /*writes=*/true);
     measures_.resize(encodes_.size());

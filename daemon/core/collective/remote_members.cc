@@ -67,7 +67,7 @@ const RemoteMember* RemoteMembers::Receive(const MemberMessage& message) {
     SetPresent(other, !other.status.has_left);
   }
   const bool is_trusted = position.generation == own_.position.generation && !IsDropped(other);
-  if (is_trusted) is_dropped_ |= std::ranges::count(other.status.dropped, own_.position.id) != 0;
+  if (is_trusted) is_dropped_ |= std::ranges::contains(other.status.dropped, own_.position.id);
   const bool has_dropped = is_trusted && Drop(other.status.dropped);
   if (has_dropped || listing_key() != before) ListRanked();
   return &other;

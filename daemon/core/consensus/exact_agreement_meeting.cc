@@ -108,7 +108,7 @@ void ExactAgreement::AwaitOthers() {
     if (last_training_round >= Unpublished())
       idle_round = std::min(idle_round, last_training_round);
   }
-  needs_all_ |= std::ranges::count(numbers, own().number) == 0;  // this one joins or leaves
+  needs_all_ |= !std::ranges::contains(numbers, own().number);  // this one joins or leaves
   if (!needs_all_) {
     FollowDecision(attendees, numbers);
   } else if (std::ranges::all_of(attendees, &Attendee::calls)) {
@@ -134,7 +134,7 @@ Round ExactAgreement::FirstRoundOf(absl::Span<const uint32_t> members) {
 void ExactAgreement::PlanTreeOfAll(const std::vector<uint32_t>& numbers) {
   const Round first = FirstRoundOf(numbers);
   if (numbers.size() < 2) return Withdraw("");  // alone, there is nothing to average
-  if (std::ranges::count(numbers, own().number) == 0 ||
+  if (!std::ranges::contains(numbers, own().number) ||
       Value(first) > Value(run_->newest_round()) + kFirstRoundAheadMax) {
     return Withdraw("a replica joins or leaves");
   }

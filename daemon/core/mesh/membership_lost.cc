@@ -35,7 +35,7 @@ std::vector<NodeInfo> Membership::UpdateLost(absl::Time now,
   // through the peers at the address, so the one that was last heard from must not be lost.
   const auto stands_for_seed = [this](const Peer& peer) {
     const std::string& address = peer.info.control_address;
-    return std::ranges::find(seeds_, address, &Seed::address) != seeds_.end() &&
+    return std::ranges::contains(seeds_, address, &Seed::address) &&
            std::ranges::max(At(address), {}, &Peer::heard_at) == &peer;
   };
   for (auto& [node, peer] : peers_) {

@@ -199,7 +199,7 @@ std::vector<Route> Routes::Candidates(absl::Time now, const Callee& callee, cons
     routes.push_back({Route::kProxy, {.node = {}, .address = address}});
   }
   if (now < entry.guest_until) routes.push_back({Route::kGuest});
-  if (!callee.node.IsZero()) routes.insert(routes.end(), relays.begin(), relays.end());
+  if (!callee.node.IsZero()) routes.append_range(relays);
   if (entry.works) {
     std::erase_if(routes, [&](const Route& route) { return route.kind >= entry.route.kind; });
   } else if (routes.size() == 1 && entry.route.kind == Route::kDirect) {

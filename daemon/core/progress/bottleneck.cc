@@ -225,7 +225,7 @@ std::vector<Bottleneck> ApplySpeedRules(const PacedReplicas& replicas) {
     // claim any wait as theirs, so they count only if nothing else explains it.
     const bool claims_any_wait = rule == RareSyncs || rule == CostlyGossip;
     const bool names_another_machine =
-        !found->machine.empty() && std::ranges::count(all, found->node, &Bottleneck::node) == 0;
+        !found->machine.empty() && !std::ranges::contains(all, found->node, &Bottleneck::node);
     if (all.empty() || (names_another_machine && !claims_any_wait))
       all.push_back(*std::move(found));
   }

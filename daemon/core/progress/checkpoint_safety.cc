@@ -10,7 +10,7 @@ namespace weightmesh {
 
 CheckpointSafety JudgeCheckpoints(const std::vector<ReplicaFate>& replicas) {
   const bool has_ended =
-      std::ranges::count(replicas, ReplicaFate::kPresent, &ReplicaFate::state) == 0;
+      !std::ranges::contains(replicas, ReplicaFate::kPresent, &ReplicaFate::state);
   std::vector<uint64_t> steps;
   for (const ReplicaFate& each : replicas) {
     const bool counts = each.state == (has_ended ? ReplicaFate::kLeft : ReplicaFate::kPresent);

@@ -103,7 +103,7 @@ void FirstCopy::Copy(const FirstWeights& weights) {
     passes_ = 0;
   }
   const absl::Time now = context_->now();
-  const bool is_whole = std::find(in_arena_.begin(), in_arena_.end(), false) == in_arena_.end();
+  const bool is_whole = !std::ranges::contains(in_arena_, false);
   // The time without progress that a holder accepts grows with the time that the copy has taken.
   const bool has_stalled = now - progress_at_ >= kTimeoutMin + 2 * (progress_at_ - began_at_);
   if (own().weights_tag != tag_) {  // this replica is a taker

@@ -26,7 +26,7 @@ bool FitsName(const NamedNode& node, absl::string_view name) {
   if (name.empty()) return false;
   const bool is_host = name == host || host == absl::StrCat("[", name, "]");  // IPv6 has brackets
   const bool is_id = name.size() >= kShortIdDigits && absl::StartsWith(node.node.ToString(), name);
-  const bool is_replica = std::ranges::find(node.replica_names, name) != node.replica_names.end();
+  const bool is_replica = std::ranges::contains(node.replica_names, name);
   return name == node.host_name || name == address || is_host || is_id || is_replica;
 }
 

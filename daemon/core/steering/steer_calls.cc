@@ -170,7 +170,7 @@ absl::Status SteerCalls::BeginSave(const std::string& name, Call* call) {
     return absl::FailedPreconditionError(absl::StrCat(
         "run ", *found, " trains on, because not all of its replicas can stop: ", unable));
   }
-  if (std::ranges::count(replicas, SaveState::kPending, &ReplicaSave::state) == 0) {
+  if (!std::ranges::contains(replicas, SaveState::kPending, &ReplicaSave::state)) {
     return absl::FailedPreconditionError(
         absl::StrCat("no trainer of run ", *found, " can write a checkpoint: ", unable));
   }
@@ -199,7 +199,7 @@ bool SteerCalls::UpdateSaves(Call* call) const {
         member == nullptr ? std::nullopt : steering_->RowOf(*member);
     if (member != nullptr && context_->IsReachable(*member)) call->seen_at[k] = context_->now();
     const bool has_answered =
-        row.has_value() && (row->has_stopped || std::ranges::count(row->answered, call->order) > 0);
+        row.has_value() && (row->has_stopped || std::ranges::contains(row->answered, call->order));
     if (has_answered) {
       save.problem = row->status.checkpoint_error;
       save.state = save.problem.empty() ? SaveState::kSaved : SaveState::kFailed;

@@ -48,7 +48,7 @@ std::vector<PeerId> Owner::SendersOf(const Peer& from, const UpdateMessage& upda
   std::vector<PeerId> senders;
   for (const auto& [id, peer] : context_.membership.peers()) {
     if (peer.member.site == from.member.site &&
-        std::ranges::count(update.senders, static_cast<uint32_t>(id)) > 0)
+        std::ranges::contains(update.senders, static_cast<uint32_t>(id)))
       senders.push_back(id);
   }
   return senders;

@@ -28,7 +28,7 @@ void StepBroadcaster::Unsubscribe(PeerId peer) {
   std::vector<VersionMessage> notices;
   context_.outbox.Withdraw(peer, [&](const Message& message) {
     if (const auto* step = std::get_if<StepMessage>(&message)) {
-      if (std::ranges::count(step->tags, sender, &Tag::sender) > 0)
+      if (std::ranges::contains(step->tags, sender, &Tag::sender))
         notices.push_back({step->segment, After(*step)});
       return true;
     }
