@@ -70,8 +70,8 @@ foreach(part service:weightmesh library:libweightmesh0 development:libweightmesh
   install(FILES copyright ${manual}/changelog.gz DESTINATION ${CMAKE_INSTALL_DATADIR}/doc/${CMAKE_MATCH_2}
           COMPONENT ${CMAKE_MATCH_1} EXCLUDE_FROM_ALL)
 endforeach()
-install(FILES libweightmesh0.overrides DESTINATION ${CMAKE_INSTALL_DATADIR}/lintian/overrides
-        RENAME libweightmesh0 COMPONENT library EXCLUDE_FROM_ALL)
+install(FILES weightmesh.overrides DESTINATION ${CMAKE_INSTALL_DATADIR}/lintian/overrides
+        RENAME weightmesh COMPONENT service EXCLUDE_FROM_ALL)
 
 set(CPACK_GENERATOR DEB)
 set(CPACK_PACKAGE_DIRECTORY ${CMAKE_BINARY_DIR}/packages)
@@ -108,9 +108,7 @@ the package weightmesh on the same machine; without it trainers train alone.")
 set(CPACK_DEBIAN_LIBRARY_PACKAGE_NAME libweightmesh0)
 set(CPACK_DEBIAN_LIBRARY_PACKAGE_SECTION libs)
 file(CONFIGURE OUTPUT shlibs CONTENT "libweightmesh 0 libweightmesh0 (>= ${PROJECT_VERSION})\n")
-file(CONFIGURE OUTPUT triggers CONTENT "activate-noawait ldconfig\n")
-set(CPACK_DEBIAN_LIBRARY_PACKAGE_CONTROL_EXTRA
-    ${CMAKE_CURRENT_BINARY_DIR}/shlibs ${CMAKE_CURRENT_BINARY_DIR}/triggers)
+set(CPACK_DEBIAN_LIBRARY_PACKAGE_CONTROL_EXTRA ${CMAKE_CURRENT_BINARY_DIR}/shlibs)
 
 set(CPACK_COMPONENT_DEVELOPMENT_DESCRIPTION "gossip of weights between training machines: headers
 What a trainer in C or C++ needs to be built with libweightmesh.")
