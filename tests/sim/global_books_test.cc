@@ -173,7 +173,7 @@ class Audit {
         }
         const Update& update = updates_.at(NameOf(k, tag));
         EXPECT_TRUE(update.is_merge ||
-                    StepsBetween(update.began_at, step.message) >= GlobalModel::kStepsRemembered)
+                    StepsBetween(update.began_at, step.message) >= kStepsRemembered)
             << "a punctual update of replica " << update.sender << " was dropped";
       }
     }

@@ -75,7 +75,7 @@ std::string DescribeProblem(global::SyncProblem problem) {
     case global::SyncProblem::kDropped:
       return "this replica adds nothing to the model: its link is so much slower than the others' "
              "that its updates come over " +
-             std::to_string(global::GlobalModel::kStepsRemembered) +
+             std::to_string(global::kStepsRemembered) +
              " exchanges late. They would not lower the loss, and are dropped. Give it a faster "
              "link, "
              "or take it out of the job";

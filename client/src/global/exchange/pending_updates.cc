@@ -45,7 +45,7 @@ constexpr size_t kReplicasPerRemoteStraggler = 5;
 // If the run needs all updates, no more outer steps than this in a row go on without a replica. An
 // update spans up to three such rows: while its replica fetches the model that it begins from,
 // while that trains, and while it travels. In a site the rows of the delegate and the owner add up.
-// So it stays within GlobalModel::kStepsRemembered.
+// So it stays within kStepsRemembered.
 constexpr uint32_t kMissedStepsMax = 8;
 // Weights that a script has set wait at most this many outer steps for the other replicas. Without
 // a limit, a script that sets weights on one replica only would block that replica's segment

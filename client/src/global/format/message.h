@@ -38,6 +38,10 @@ namespace weightmesh::client::global {
 
 using PeerId = uint64_t;  // the low half of a replica's id
 
+// How many earlier versions of a segment are remembered. An update that began before them is too
+// stale to help, and a version among them is known not to be of another branch.
+constexpr size_t kStepsRemembered = 64;
+
 // A heartbeat. It also delivers the flags of its Datagram when there is nothing else to send.
 struct HelloMessage {
   bool needs_reply = false;

@@ -7,7 +7,6 @@
 
 #include "client/src/global/optimizer/outer_step.h"
 #include "client/src/global/optimizer/vector_math.h"
-#include "client/src/global/state/global_model.h"
 
 namespace weightmesh::client::global {
 
@@ -15,7 +14,7 @@ void MinoritySteps::Prepare(const Reduction& reduction) {
   // Updates from before this many outer steps are dropped. Weights that a script has loaded, or
   // that come from another branch, are no training that later updates could repeat.
   const bool is_training = std::ranges::all_of(reduction.updates, &UpdateMessage::is_training);
-  if (++age_ > GlobalModel::kStepsRemembered || !is_training) *this = {};
+  if (++age_ > kStepsRemembered || !is_training) *this = {};
   replicas_max_ = std::max(replicas_max_, reduction.replicas);
   const bool was_minority = std::exchange(
       is_minority_, !reduction.is_consensus() && 2 * reduction.replicas <= replicas_max_);

@@ -56,10 +56,6 @@ struct Change {
 
 class GlobalModel {
  public:
-  // How many earlier versions of a segment are remembered. An update that began before them is too
-  // stale to help, and a version among them is known not to be of another branch.
-  static constexpr size_t kStepsRemembered = 64;
-
   // `layout` must outlive this. No segment has a version at first.
   explicit GlobalModel(const Layout* layout);
 
