@@ -6,6 +6,7 @@
 #include <gtest/gtest.h>
 
 #include <cmath>
+#include <utility>
 #include <vector>
 
 #include "client/src/global/format/regime.h"
@@ -42,7 +43,7 @@ class Matrix {
 
   // Takes an outer step. The mean update is diagonal, with one singular value of 5 and the others
   // 1. `shift` moves that diagonal, so updates with different shifts are orthogonal.
-  Ratios Sync(uint32_t shift) {
+  Ratios Sync(uint32_t shift, uint64_t run_step = 1000) {
     std::vector<float> update(shape_.size());
     for (uint32_t row = 0; row < kSide; ++row)
       update[row * kSide + (row + shift) % kSide] = row == 0 ? 5 : 1;
@@ -53,8 +54,8 @@ class Matrix {
     mean.training = {.values = sum, .rms = kNoise * Rms(sum), .steps = 2, .replicas = 2, .mass = 2};
     mean.replica_share = 0.5;
     Scratch scratch;
-    AddAdaptiveMomentum({shape_, weights_, momentum_, signs_, peak_}, kMemorySteps, &mean, step,
-                        &scratch);
+    AddAdaptiveMomentum({shape_, weights_, momentum_, signs_, peak_, run_step}, kMemorySteps, &mean,
+                        step, &scratch);
     const double plain = std::sqrt(kNoise) * Rms(update);
     return {.length = Rms(step) / plain,
             .advance = MeanProduct(step, update) / Rms(update) / plain};
@@ -90,6 +91,18 @@ TEST(OrthogonalGain, ANewMatrixAlsoGetsHalfOfThePlainStepUntilItChangesItsDirect
   }
 }
 
+TEST(OrthogonalGain, InTheFirstStepsAllOfThePlainStepIsAddedInAnyDirection) {
+  for (const bool is_table : {false, true}) {
+    Matrix matrix(Regime::kPretraining, kUsualWeight, is_table);
+    uint32_t shift = 0;
+    matrix.Sync(shift);
+    const Ratios later = matrix.Sync(++shift);
+    ExpectNoGain(later);
+    for (const auto& [step, share] : {std::pair(1, 1.0), {17, 1.0}, {25, 0.5}, {33, 0.0}})
+      EXPECT_NEAR(matrix.Sync(++shift, step).advance, later.advance + share, 1e-4);
+  }
+}
+
 TEST(OrthogonalGain, AMatrixThatChangesSlowlyGetsItInAnyDirection) {
   Matrix matrix(Regime::kPretraining, kLargeWeight);
   matrix.Sync(/*shift=*/0);
@@ -109,7 +122,7 @@ TEST(OrthogonalGain, TheDirectionOfAnOutputLayerCountsOnlyIfItChangesSlowly) {
 TEST(OrthogonalGain, TheAdaptiveRegimeHasNone) {
   for (const float weight : {kUsualWeight, kLargeWeight}) {
     Matrix matrix(Regime::kAdaptive, weight);
-    for (int sync = 0; sync < 3; ++sync) ExpectNoGain(matrix.Sync(/*shift=*/0));
+    for (const int step : {1, 2, 1000}) ExpectNoGain(matrix.Sync(/*shift=*/0, step));
   }
 }
 

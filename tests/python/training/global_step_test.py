@@ -104,8 +104,10 @@ class OuterStep(MeshTest):
             gain = float(moved.norm() / move.norm()) / STEPS
             if size > 10:  # in pretraining, so slow a move keeps its progress and not its length
                 gain = float((moved * move).sum() / move.square().sum()) / STEPS
-            # A new matrix that keeps its direction also gets half of the plain step.
-            self.assertAlmostEqual(gain, GAIN if regime else 1.5 * GAIN, delta=0.3)
+            # A new matrix that keeps its direction also gets half of the plain step, and all of it
+            # for about 20 steps.
+            added = 0 if regime else 0.5 * (1 + 20 / STEPS)
+            self.assertAlmostEqual(gain, (1 + added) * GAIN, delta=0.3)
             values = singular_values(moved)
             condition_number = values[0] / values[-1]  # 10 if not orthogonalized
             self.assertEqual(condition_number < 4, is_orthogonalized)

@@ -3,12 +3,13 @@
 //
 //   noise      r = mean norm of the updates / norm of a, which is 1 if they agree
 //   direction  p = √r·a + 1.5·(r - 1)·m
-//   step       w·(g·O(p) + d·p/2) + (1 - w)·p, where O orthogonalizes as in Muon
+//   step       w·(g·O(p) + d·p) + (1 - w)·p, where O orthogonalizes as in Muon
 //
 // O(p) is as long as p, but spreads that length over all directions. That slows a pretraining which
 // its learning rate limits. The *gain* g restores the progress of a piece that changes slowly. A
-// new model must also move far in a few directions, so a piece gets p in proportion to its *drift*
-// d, which says how steadily it keeps its direction.
+// new model must also move far in a few directions, so a piece also gets the share d of p. That
+// is 1 in the first steps, and later half its *drift*, which says how steadily it keeps its
+// direction.
 //
 // Orthogonalization harms fine-tuning, so w is 0 there. Unless the kind of run (its *regime*) is
 // known, a matrix is judged by its *peak*: its largest relative change in one sync.
@@ -51,6 +52,9 @@ constexpr double kNoisyCosine = 0.6;
 constexpr double kDriftingCosine = 0.9;
 // All of p would harm a GPT whose learning rate is already high.
 constexpr double kDriftShare = 0.5;
+// All of p is added for this many training steps, and fades over as many again. A high learning
+// rate is still in its warm-up then. A fade over 128 steps raises the loss of a GPT by 0.15.
+constexpr double kFirstSteps = 16;
 constexpr double kGainMax = 3;  // the cosine is about 0.7 for a matrix, and 0.35 for a table
 
 // Tiny values become 0, because many processors are slow at subnormal numbers.
@@ -81,7 +85,7 @@ double PretrainingWeight(const PieceState& piece) {
   return std::clamp((piece.peak - kTuningPeak) / (kTrainingPeak - kTuningPeak), 0.0, 1.0);
 }
 
-// Returns d, from 0 to 1. `update` is not yet part of the momentum.
+// From 0 to 1. `update` is not yet part of the momentum.
 double Drift(const PieceState& piece, std::span<const float> update) {
   if (!IsPretraining(RegimeOf(piece.peak))) return 0;
   // The rare tokens of a table drift at any learning rate, so it counts only if it changes slowly.
@@ -92,6 +96,13 @@ double Drift(const PieceState& piece, std::span<const float> update) {
   const double cosine = MeanProduct(update, piece.momentum) / (Rms(update) * momentum_rms);
   if (!(cosine > kNoisyCosine)) return 0;
   return drift_max * std::min((cosine - kNoisyCosine) / (kDriftingCosine - kNoisyCosine), 1.0);
+}
+
+// Returns d. In the first steps a model moves far and changes its direction, so its drift is low.
+double AddedPlainShare(const PieceState& piece, double drift, double local_steps) {
+  if (!IsPretraining(RegimeOf(piece.peak))) return 0;
+  const double began_at = static_cast<double>(piece.run_step) - local_steps;
+  return std::clamp(2 - began_at / kFirstSteps, kDriftShare * drift, 1.0);
 }
 
 // Returns g, and overwrites `plain`. The *full* gain advances as far along p as p does. A piece
@@ -173,7 +184,8 @@ void AddAdaptiveMomentum(const PieceState& piece, double memory_steps, ClippedMe
           direction);
   // A sparsely trained table has no such rows, and its O(p) is p already.
   const bool is_spread = piece.shape.is_matrix || !table_rows.empty();
-  const double plain_share = 1 - orthogonal_share * (1 - (is_spread ? kDriftShare * drift : 0));
+  const double added_share = is_spread ? AddedPlainShare(piece, drift, local_steps) : 0;
+  const double plain_share = 1 - orthogonal_share * (1 - added_share);
   if (plain_share > 0) AddScaled(share * plain_share, direction, step);
   if (preconditions) Precondition(piece, table_rows, rms_of_sum / sums.steps, direction, scratch);
   if (orthogonal_share > 0) AddScaled(share * orthogonal_share, direction, step);

@@ -3,6 +3,7 @@
 // the plain mean at first, and may be `mean.values` itself.
 #pragma once
 
+#include <cstdint>
 #include <span>
 
 #include "client/src/global/format/layout.h"
@@ -35,6 +36,7 @@ struct PieceState {
   std::span<float> momentum;       // scaled to one local step
   LearningRateSigns& signs;
   float& peak;  // the largest relative change in one sync, or the run's Regime (format/regime.h)
+  uint64_t run_step = 0;  // the training step at which the updates end
 };
 
 // The default rule: momentum in proportion to the noise in the updates, and orthogonalization in

@@ -15,6 +15,7 @@
 // get their plain mean. b is about 1, and falls if the decay takes much of a weight within τ steps:
 // at so high a learning rate, more momentum is only more noise. If a low learning rate limits a
 // pretraining, O also lengthens p, until it advances at most as far as p in the direction of p.
+// While a new model moves far, a share of p is added to O(p), too.
 //
 // Replicas at one site first send their updates to a *delegate*, which forwards only their *sum*.
 // A *consensus* is the exact average that a script requests, for example before it saves.

@@ -152,7 +152,8 @@ class PieceEncoder {
                               .weights = global_,
                               .momentum = SliceOf(state_.momentum),
                               .signs = state_.signs[index_],
-                              .peak = reduction_.pieces[index_].peak};
+                              .peak = reduction_.pieces[index_].peak,
+                              .run_step = reduction_.result.run_step};
     AddAdaptiveMomentum(piece, reduction_.momentum_steps, &mean_, step, &scratch_);
   }
 
