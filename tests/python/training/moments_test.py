@@ -91,6 +91,19 @@ class Arithmetic(MeshTest):
         for moment in own, other:
             torch.testing.assert_close(moment, torch.tensor([[2.0], [3.0]]).expand(2, 8))
 
+    def test_a_replicas_own_large_entries_are_levelled_although_the_means_agree(self):
+        own = 1 + 2 * torch.eye(2)
+        other = own.flip(0)
+        share(own, other)
+        for moment in own, other:
+            torch.testing.assert_close(moment, torch.full((2, 2), 2.0))
+
+    def test_rows_that_share_a_mean_keep_their_proportions(self):
+        pattern = torch.tensor([1.0, 4.0]).repeat(2048)[:, None].expand(-1, 2)
+        small, large = pattern.clone(), 3 * pattern
+        share(small, large)
+        torch.testing.assert_close(large, 2 * pattern)
+
     def test_replicas_without_moments_can_only_halve_the_others(self):
         own = torch.ones(4, 4)
         share(own, *[None] * 9)

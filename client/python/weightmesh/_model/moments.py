@@ -2,7 +2,7 @@
 
 Adam divides a gradient by its recent size. So when replicas see different classes or languages, one
 replica's small gradient counts as much as another's large one, which under DDP would outweigh it.
-Common second moments remove that bias. As in Adafactor, a tensor's moments are summarized by their
+Common second moments remove that bias. As in Adafactor, a tensor's moments are estimated from their
 row and column means. Those lie in one small buffer, which the Mesh syncs like a running statistic.
 
 Every few steps a replica compares the means that it has written with what the syncs have made of
@@ -37,12 +37,12 @@ _CLASSES_MIN = 1024
 # Two looks are at least so many syncs apart, so that the buffer has been averaged in between.
 _SYNCS_MIN = 2
 # A look waits for the GPU, so looks get rarer as the run goes on, up to these numbers of steps.
-_SHARING_STEPS_MAX, _PROBING_STEPS_MAX = 16, 256
+_SHARING_STEPS_MAX, _PROBING_STEPS_MAX = 8, 256
 # The data differs if the replicas' mean distance exceeds this twice in a row. Replicas with their
 # own classes have about 1, and replicas that read one sequence each of the same text about 0.6.
 _DISTANCE_MAX = 0.7
-# A look shrinks a row or a column to no less than this share. The moments of a replica that has
-# just joined may be the only ones to arrive, and must not make the others' updates huge.
+# A look shrinks a moment to no less than this share, so that no update becomes huge. The estimate
+# may be far too low for one weight, or only the moments of a new replica may have arrived.
 _SHRINK_MIN = 0.5
 
 
@@ -130,40 +130,39 @@ class Moments:
                 yield place, torch.atleast_1d(moment).unsqueeze(-1)
 
 
+def _marginals(moment: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
+    """The means of the rows, and those of the columns."""
+    return moment.mean(tuple(range(1, moment.dim()))).float(), moment.mean(0).flatten().float()
+
+
 def _measure(moment: torch.Tensor, means: torch.Tensor, place: _Place) -> None:
-    rows, columns = moment.mean(tuple(range(1, moment.dim()))), moment.mean(0).flatten()
-    for values, target in (rows, means[place.rows]), (columns, means[place.columns]):
-        target.copy_(_resized(values.float(), len(target), "area"))
+    for values, target in zip(_marginals(moment), (means[place.rows], means[place.columns])):
+        target.copy_(_resized(values, len(target), "area"))
 
 
 def _follow(moment: torch.Tensor, own: torch.Tensor, common: torch.Tensor, place: _Place) -> None:
-    """Moves the moment's rank-1 estimate from `own` means to `common` ones, without a copy of it.
+    """Replaces the moment with Adafactor's estimate, from means that the syncs have moved from
+    `own` to `common`.
 
-    A decrease is applied as a factor, so that moments stay positive. An increase is added, because
-    a moment may be 0.
+    To move only the means would not do. The entries in which this replica's gradients are large
+    would stay larger than the other replicas', and that is most of the bias.
     """
-    old_rows, old_columns = _factors(own, place, moment)
-    rows, columns = _factors(common, place, moment)
-    rows, columns = _bounded(rows, old_rows), _bounded(columns, old_columns)
-    kept_rows, kept_columns = rows.minimum(old_rows), columns.minimum(old_columns)
-    moment.mul_((kept_rows / old_rows).nan_to_num_(1))
-    moment.mul_((kept_columns / old_columns).nan_to_num_(1))
-    moment.addcmul_(rows - kept_rows, columns).addcmul_(kept_rows, columns - kept_columns)
+    rows, columns = (
+        _moved(values, own[part], common[part])
+        for values, part in zip(_marginals(moment), (place.rows, place.columns))
+    )
+    estimate = torch.outer(rows, columns / columns.mean()).nan_to_num_(0, 0).view(moment.shape)
+    torch.maximum(moment.mul_(_SHRINK_MIN), estimate, out=moment)
 
 
-def _factors(
-    means: torch.Tensor, place: _Place, moment: torch.Tensor
-) -> tuple[torch.Tensor, torch.Tensor]:
-    """Two tensors whose product, with broadcasting, is Adafactor's estimate of the moment."""
-    rows = _resized(means[place.rows], len(moment), "nearest").to(moment.device)
-    columns = _resized(means[place.columns], moment[0].numel(), "nearest").to(moment.device)
-    columns = (columns / columns.mean()).nan_to_num_(0)
-    return rows.view(-1, *[1] * (moment.dim() - 1)), columns.view(moment.shape[1:])
+def _moved(values: torch.Tensor, old: torch.Tensor, new: torch.Tensor) -> torch.Tensor:
+    """Applies a change of pooled means to the values themselves.
 
-
-def _bounded(new: torch.Tensor, old: torch.Tensor) -> torch.Tensor:
-    """A new value of 0 means that the replica which sends the buffer has no such moment."""
-    return torch.where(new > 0, new.maximum(_SHRINK_MIN * old), old)
+    A decrease is a factor, so that they stay positive. An increase is added, because a value may be
+    0. A new mean of 0 says that the replica which sends the buffer has no such moment.
+    """
+    old, new = (_resized(each, len(values), "nearest").to(values.device) for each in (old, new))
+    return torch.where((new > 0) & (new < old), values * (new / old), values + (new - old).relu())
 
 
 def _resized(values: torch.Tensor, size: int, mode: str) -> torch.Tensor:
