@@ -35,7 +35,7 @@ std::vector<gid_t> GroupsOfUser(uid_t user) {
 
 absl::StatusOr<LocalUsers> LocalUsers::OfTrainers(const v1::DaemonConfig& config) {
   LocalUsers users;
-  const absl::Status added = users.Add("attach_group", config.attach_group());
+  absl::Status added = users.Add("attach_group", config.attach_group());
   if (!added.ok()) return added;
   return users;
 }
@@ -43,7 +43,7 @@ absl::StatusOr<LocalUsers> LocalUsers::OfTrainers(const v1::DaemonConfig& config
 absl::StatusOr<LocalUsers> LocalUsers::OfPage(const v1::DaemonConfig& config) {
   absl::StatusOr<LocalUsers> users = OfTrainers(config);
   if (!users.ok()) return users;
-  const absl::Status added = users->Add("http_group", config.http_group());
+  absl::Status added = users->Add("http_group", config.http_group());
   if (!added.ok()) return added;
   return users;
 }

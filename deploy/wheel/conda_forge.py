@@ -40,7 +40,7 @@ _CHANNEL_VARIABLE = "WEIGHTMESH_CONDA_CHANNEL"
 _HERE = Path(__file__).resolve().parent
 _PLATFORMS = {"x86_64": "linux-64", "aarch64": "linux-aarch64"}
 _CROSS_PACKAGES = "gxx_impl_{platform}>=15", "sysroot_{platform}=" + GLIBC
-# What CUDA 12 compiles loads on drivers from 525 on, and on the V100. CUDA 13 would need driver 580.
+# What CUDA 12 compiles loads on drivers from 525 on, and on the V100. CUDA 13 needs driver 580.
 _CUDA_PACKAGES = (
     "cuda-crt-dev_{platform}=12.9",
     "cuda-cudart-dev_{platform}=12.9",
@@ -87,7 +87,7 @@ def lock_of(host: str, target: str | None = None) -> Path:
 def fetch(target: str | None = None) -> Path:
     """Returns the folder in which the packages are installed. Only the first call downloads.
 
-    With `target` it is another folder, which has only a compiler for that processor, or nvcc for "cuda".
+    With `target` it is another folder, with only a compiler for that processor or for "cuda".
     """
     if not serves_this_machine():
         raise FetchError("its packages need Linux with glibc, on x86-64 or aarch64")

@@ -115,7 +115,7 @@ class StreamingSubject {
   }
   // Buffer 0 holds what this replica publishes, and buffers 1 and 2 what its peers have sent.
   uint32_t* Words(uint32_t buffer) {
-    return memory_.data() + buffer * model_.arena.snapshot_bytes / sizeof(uint32_t);
+    return &memory_[buffer * model_.arena.snapshot_bytes / sizeof(uint32_t)];
   }
   std::byte* Bytes(uint32_t buffer) { return reinterpret_cast<std::byte*>(Words(buffer)); }
 

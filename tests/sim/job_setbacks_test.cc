@@ -104,6 +104,7 @@ TEST(JobSetbacks, TheOthersWaitForAMachineThatFailsBeforeTheStart) {
     SCOPED_TRACE(absl::StrCat("machine ", failing));
     LaunchedMachines machines(failing + 1);
     std::vector<SimLaunch*> all;
+    all.reserve(3);
     for (uint32_t k = 0; k < 3; ++k) {
       all.push_back(&machines.Start(
           {.machine = k, .replicas = 3, .before = 2 * kSecond, .fails = k == failing}));

@@ -294,6 +294,7 @@ TEST(Job, ATrainerThatFailsBeforeTheStartEndsTheWaitOfFixedMachines) {
   for (uint32_t failing = 0; failing < 4; ++failing) {
     LaunchedMachines machines(failing + 1);
     std::vector<SimLaunch*> all;
+    all.reserve(4);
     for (uint32_t k = 0; k < 4; ++k) {
       all.push_back(&machines.Start({.machine = k,
                                      .replicas = 4,

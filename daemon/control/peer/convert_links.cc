@@ -162,7 +162,7 @@ absl::StatusOr<PipeRequest> FromProto(const v1::PipeHello& proto) {
                       .ticket = proto.ticket()};
   // Only a tunnel has a target.
   if (request.target.node.IsZero()) return request;
-  const absl::Status address = CheckHostPort("PipeHello.target_address", proto.target_address());
+  absl::Status address = CheckHostPort("PipeHello.target_address", proto.target_address());
   if (!address.ok()) return address;
   request.target.address = proto.target_address();
   return request;
@@ -183,8 +183,7 @@ v1::AwaitTunnelsReply ToProto(const TunnelTickets& tickets) {
 }
 
 absl::StatusOr<TunnelTickets> FromProto(const v1::AwaitTunnelsReply& proto) {
-  const absl::Status count =
-      CheckCount("AwaitTunnelsReply.tickets", proto.tickets_size(), kTicketsMax);
+  absl::Status count = CheckCount("AwaitTunnelsReply.tickets", proto.tickets_size(), kTicketsMax);
   if (!count.ok()) return count;
   TunnelTickets tickets{.tickets = {}, .needless = proto.needless()};
   for (const v1::TunnelTicket& row : proto.tickets()) {

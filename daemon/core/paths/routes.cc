@@ -133,7 +133,7 @@ void Routes::AdoptRoute(const Callee& callee, Entry* entry, const Route& route,
   const bool held_calls = std::exchange(entry->holds_calls, false);
   const bool is_new_route = std::exchange(entry->route, route) != route;
   // RouteChanged makes the caller repeat the held calls, so they need it even for the same route.
-  if (is_new_route || held_calls) actions->push_back(RouteChanged{callee, route});
+  if (is_new_route || held_calls) actions->emplace_back(RouteChanged{callee, route});
   entry->works = true;
   entry->has_failed = false;
   // A callee that was once reached without the proxy is never tried through it.
@@ -223,7 +223,7 @@ void Routes::Search(absl::Time now, const Callee& callee, Entry* entry, RouteAct
     entry->open_trials.insert(route);
     if (is_tunnel) open_tunnel_trials_.insert(callee);
     // Under overload a trial through a tunnel gets the full timeout of a call.
-    actions->push_back(
+    actions->emplace_back(
         TryRoute{.callee = callee, .route = route, .is_patient = is_tunnel && calls_are_slow_});
   }
 }
@@ -239,7 +239,7 @@ void Routes::FinishSearch(absl::Time now, const Callee& callee, Entry* entry,
   } else if (now < entry->first_contact_deadline) {
     ScheduleSearch(now + kSearchDelay, callee, entry);
   } else if (std::exchange(entry->holds_calls, false)) {
-    actions->push_back(SearchEnded{callee});
+    actions->emplace_back(SearchEnded{callee});
   }
 }
 
@@ -272,14 +272,17 @@ void Routes::WaitIfAsked(const Callee& host, Entry* entry, RouteActions* actions
   const bool can_dial = entry->works && entry->route.dials();
   if (!entry->asks_to_wait || !can_dial || waiting_at_.contains(host)) return;
   waiting_at_.insert(host);
-  actions->push_back(WaitAt{host});
+  actions->emplace_back(WaitAt{host});
 }
 
 // This daemon's waiting call at `host` has ended. `again`: the host has answered, and still wants
 // it.
 void Routes::WaitEnded(const Callee& host, bool again, RouteActions* actions) {
   Entry* entry = Find(host);
-  if (entry != nullptr && again) return actions->push_back(WaitAt{host});
+  if (entry != nullptr && again) {
+    actions->emplace_back(WaitAt{host});
+    return;
+  }
   waiting_at_.erase(host);
   if (entry != nullptr) entry->asks_to_wait = false;
 }
@@ -353,7 +356,7 @@ std::vector<Callee> Routes::DropTunnels(NodeId node) {
 void Routes::Forget(const Callee& callee, RouteActions* actions) {
   const Entry* entry = Find(callee);
   if (entry == nullptr) return;
-  actions->push_back(CalleeForgotten{callee});
+  actions->emplace_back(CalleeForgotten{callee});
   scheduled_searches_.erase({entry->search_at, callee});
   relays_known_.erase(callee);
   open_tunnel_trials_.erase(callee);

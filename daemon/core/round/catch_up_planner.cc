@@ -99,7 +99,7 @@ uint64_t CatchUpPlanner::ChooseDonor(AttachId attach, absl::Time waits_since) co
     }
   }
   const std::vector<uint32_t> same_site = DonorsAtOwnSite();
-  holders = same_site.empty() ? PreferFast(*run_, std::move(holders)) : same_site;
+  holders = same_site.empty() ? PreferFast(*run_, holders) : same_site;
   if (holders.empty()) return 0;
   const auto donors_tried = static_cast<uint64_t>((context_->now() - waits_since) / kDonorTime);
   const uint32_t donor =

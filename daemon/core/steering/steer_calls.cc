@@ -115,7 +115,7 @@ absl::StatusOr<std::string> SteerCalls::FindRun(const std::string& name) const {
       if (HasStopped(member)) stopped.emplace(WithoutShard(run_id));
     }
   }
-  const std::string unsharded_name(WithoutShard(name));
+  std::string unsharded_name(WithoutShard(name));
   if (training.contains(unsharded_name) || stopped.contains(unsharded_name)) return unsharded_name;
   const std::set<std::string>& known = training.empty() ? stopped : training;
   if (known.empty()) return absl::FailedPreconditionError("no run trains in this mesh");

@@ -58,7 +58,7 @@ absl::StatusOr<std::unique_ptr<Entrance>> Entrance::Open(
     return SocketError("no socket for a tunnel");
   }
   // Edge-triggered: if descriptors have run out, a waiting connection must not keep the loop busy.
-  const absl::Status watched =
+  absl::Status watched =
       executor->Watch(fd, EPOLLIN | EPOLLET, [fd, enter = std::move(enter)](uint32_t /*events*/) {
         while (true) {
           FileDescriptor connection(accept4(fd, nullptr, nullptr, kSocketFlags));

@@ -69,7 +69,7 @@ absl::StatusOr<WantedDevices> DevicesFor(UcxNetwork network, WantedDevices wante
 absl::StatusOr<std::string> TransportsFor(UcxNetwork network, const UcxSettings& user) {
   const bool narrows = network != UcxNetwork::kAny;
   const bool for_rdma = network == UcxNetwork::kRdma;
-  const absl::Status excluded = absl::UnimplementedError(
+  absl::Status excluded = absl::UnimplementedError(
       absl::StrCat(Describe(user, "UCX_TLS"), " excludes ", for_rdma ? "RDMA" : "TCP"));
   const std::string user_value = ValueOf(user, "UCX_TLS");
   absl::string_view list = user_value == "all" ? absl::string_view() : user_value;

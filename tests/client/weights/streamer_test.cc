@@ -251,8 +251,8 @@ TEST(StreamerTest, EqualReplicasKeepEveryBit) {
   const float values[] = {0.0f, -0.0f, 1e-42f, -1e-30f, 0.3f, -3e38f, -kLargestFp32, kLargestFp32};
   for (const WireFormat wire : kStreamWires) {
     // Each value in a tensor of its own, then all of them in a weight and in a statistic.
-    std::vector<float> start;
-    for (size_t i = 0; i < 3000; ++i) start.push_back(values[i < 2400 ? i / 300 : i % 8]);
+    std::vector<float> start(3000);
+    for (size_t i = 0; i < start.size(); ++i) start[i] = values[i < 2400 ? i / 300 : i % 8];
     const FragmentedModel model =
         MakeFragmentedModel({.tensors = std::vector<uint64_t>(10, 300), .statistics = {9}}, wire);
     StreamReplica a(&model, 1, start), b(&model, 2, start);
@@ -277,8 +277,8 @@ TEST(StreamerTest, ConservesTheMeanOfReplicasWithDifferentUnits) {
     AddNoise(0.010f, &random, a.x);
     AddNoise(0.013f, &random, b.x);
     AddNoise(0.017f, &random, c.x);
-    std::vector<float> sums;
-    for (size_t i = 0; i < start.size(); ++i) sums.push_back(a.x[i] + b.x[i] + c.x[i]);
+    std::vector<float> sums(start.size());
+    for (size_t i = 0; i < start.size(); ++i) sums[i] = a.x[i] + b.x[i] + c.x[i];
     for (StreamReplica* replica : {&a, &b, &c}) replica->Publish();
     ASSERT_EQ(a.Apply({&b}).out_of_reach + b.Apply({&c}).out_of_reach + c.Apply({&a}).out_of_reach,
               0u);

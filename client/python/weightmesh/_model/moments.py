@@ -16,7 +16,7 @@ A *replica* is one of the copies of a model that train together in a *run*, usua
 from __future__ import annotations
 
 import logging
-from typing import Iterator, NamedTuple, cast
+from typing import Iterator, NamedTuple
 
 import torch
 
@@ -166,5 +166,4 @@ def _moved(values: torch.Tensor, old: torch.Tensor, new: torch.Tensor) -> torch.
 
 
 def _resized(values: torch.Tensor, size: int, mode: str) -> torch.Tensor:
-    resized = torch.nn.functional.interpolate(values.view(1, 1, -1), size, mode=mode)
-    return cast(torch.Tensor, resized).view(-1)
+    return torch.nn.functional.interpolate(values.view(1, 1, -1), size, mode=mode).view(-1)

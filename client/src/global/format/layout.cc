@@ -256,6 +256,7 @@ uint64_t Affinity(uint64_t replica, uint64_t segment) {
 // about equal bytes, and most segments keep their owner when a replica comes or goes.
 std::vector<uint64_t> AssignOwners(const Layout& layout, std::span<const uint64_t> replicas) {
   std::vector<uint64_t> bytes;
+  bytes.reserve(layout.segments.size());
   for (const Segment& segment : layout.segments) bytes.push_back(segment.CodeBytes(kSizingBits));
   const uint64_t share = std::reduce(bytes.begin(), bytes.end()) / replicas.size();
   std::vector<uint32_t> order(bytes.size());
