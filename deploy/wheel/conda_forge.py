@@ -110,7 +110,7 @@ def fetch(target: str | None = None) -> Path:
             if not (prefix / "complete").exists():
                 _install_in_child(prefix, wanted)
     except OSError as error:
-        raise FetchError(f"{error}. Set XDG_CACHE_HOME to a folder with 1.5 GB free") from error
+        raise FetchError(f"{error}. Set XDG_CACHE_HOME to a folder with 2.5 GB free") from error
     return prefix
 
 
@@ -124,7 +124,7 @@ def _install_in_child(prefix: Path, wanted: list[str]) -> None:
         raise FetchError(
             f"{child.stderr.strip() or f'the fetcher ends with status {child.returncode}'}\n"
             f"It needs the network (see https_proxy), or a mirror's URL in {_CHANNEL_VARIABLE}, "
-            f"and 1.5 GB in {prefix.parent} (see XDG_CACHE_HOME)"
+            f"and 2.5 GB in {prefix.parent} (see XDG_CACHE_HOME)"
         )
 
 
