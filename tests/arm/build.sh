@@ -33,8 +33,8 @@ libraries=$root/usr/lib/aarch64-linux-gnu
 python3 -m venv "$build/fetcher"
 "$build/fetcher/bin/pip" install --quiet --require-hashes --requirement deploy/wheel/locks/tools.txt
 gcc=$(PYTHONPATH=deploy/wheel "$build/fetcher/bin/python" -B -c 'import conda_forge; print(conda_forge.fetch("aarch64"))' | tail -n 1)
-runtime=$gcc/aarch64-conda-linux-gnu/lib
-flags="-idirafter $root/usr/include/aarch64-linux-gnu -B$libraries -Wl,-rpath-link,$runtime:$libraries:$root/lib/aarch64-linux-gnu"
+runtime=$(dirname "$("$gcc/bin/aarch64-conda-linux-gnu-g++" -print-file-name=libstdc++.so.6)")
+flags="-idirafter $root/usr/include/aarch64-linux-gnu -B$libraries -Wl,-rpath-link,$libraries:$root/lib/aarch64-linux-gnu"
 export PKG_CONFIG_SYSROOT_DIR=$root PKG_CONFIG_LIBDIR=$libraries/pkgconfig:$libraries/openblas-pthread/pkgconfig
 cmake --preset release -B "$build" -DCMAKE_SYSTEM_NAME=Linux -DCMAKE_SYSTEM_PROCESSOR=aarch64 -DCMAKE_SYSROOT="$root" \
   -DCMAKE_C_COMPILER="$gcc/bin/aarch64-conda-linux-gnu-gcc" -DCMAKE_CXX_COMPILER="$gcc/bin/aarch64-conda-linux-gnu-g++" \
