@@ -109,6 +109,12 @@ class Arithmetic(MeshTest):
         share(own, *[None] * 9)
         torch.testing.assert_close(own, torch.full((4, 4), 0.5))
 
+    def test_one_overflowed_entry_does_not_shrink_the_others(self):
+        own = torch.ones(4, 4)
+        own[0, 0] = torch.inf
+        share(own, torch.ones(4, 4))
+        self.assertEqual(own.min(), 1)
+
     def test_an_overflow_stays_on_its_replica(self):
         own, broken = torch.ones(4, 4), torch.full((4, 4), torch.inf)
         share(own, broken)

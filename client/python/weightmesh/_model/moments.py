@@ -152,7 +152,9 @@ def _follow(moment: torch.Tensor, own: torch.Tensor, common: torch.Tensor, place
         for values, part in zip(_marginals(moment), (place.rows, place.columns))
     )
     estimate = torch.outer(rows, columns / columns.mean()).nan_to_num_(0, 0).view(moment.shape)
-    torch.maximum(moment.mul_(_SHRINK_MIN), estimate, out=moment)
+    # After an overflow there is no estimate, and the moment must not shrink in every look.
+    moment.mul_(torch.where(columns.sum().isfinite(), _SHRINK_MIN, 1.0))
+    torch.maximum(moment, estimate, out=moment)
 
 
 def _moved(values: torch.Tensor, old: torch.Tensor, new: torch.Tensor) -> torch.Tensor:
