@@ -18,11 +18,11 @@ def layers(count):
 
 
 class Runs(MeshTest):
-    def run_with(self, gradient, **options):
+    def run_with(self, gradient, beta1=0.9, **options):
         """For each replica: its speed in the last 100 steps, and whether it shares moments."""
 
         def work(mesh, module):
-            optimizer = torch.optim.Adam([module.weight], 1e-3)
+            optimizer = torch.optim.Adam([module.weight], 1e-3, (beta1, 0.999))
             rng = torch.Generator().manual_seed(int(mesh.replica_name[1:]))
             for stop in 100, 200:
                 before = module.weight.mean().item()
@@ -51,6 +51,16 @@ class Runs(MeshTest):
         found = self.run_with(lambda _, rng: torch.randn(16, 24, generator=rng))
         self.assertEqual([is_sharing for _, is_sharing in found], [False, False])
 
+    def test_two_replicas_that_pull_apart_with_gradients_of_one_size_share(self):
+        def gradient(name, rng):
+            return torch.randn(16, 24, generator=rng) + {"r0": 1, "r1": -1}[name]
+
+        self.assertEqual([is_sharing for _, is_sharing in self.run_with(gradient)], [True, True])
+
+    def test_the_noise_that_a_low_beta1_leaves_is_no_difference(self):
+        found = self.run_with(lambda _, rng: torch.randn(16, 24, generator=rng), beta1=0.5)
+        self.assertEqual([is_sharing for _, is_sharing in found], [False, False])
+
     def test_the_option_is_never_ignored_in_silence(self):
         for model, steps in ({"w": numpy.ones(4, "f")}, "auto"), (layers(1), 30):
             with self.assertRaisesRegex(ValueError, "share_moments needs"):
@@ -62,8 +72,9 @@ def share(*states):
     parameter, replicas = torch.zeros_like(states[0]), []
     for moment in states:
         optimizer = types.SimpleNamespace(state={parameter: {"exp_avg_sq": moment}})
+        optimizer.param_groups = [{}]
         optimizers = types.SimpleNamespace(alive=lambda optimizer=optimizer: [optimizer])
-        replicas.append(Moments([parameter], optimizers, always=True))
+        replicas.append(Moments([parameter], (), optimizers, always=True))
     for step in range(8):  # the looks are in the steps 4 and 8
         if step == 4:
             mean = torch.stack([each.means for each in replicas]).mean(0)

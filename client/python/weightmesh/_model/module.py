@@ -124,7 +124,7 @@ class ModuleWeights(Weights):
             parameters = [value for name, value in own.items() if name in mixed and id(value) not in passed_on]
             if parameters:
                 always = self.moments.is_sharing if self.moments else bool(self._shares_moments)
-                self.moments = Moments(parameters, self.optimizers, always)
+                self.moments = Moments(parameters, find_tables(self._module), self.optimizers, always)
                 own[_MOMENTS] = self._statistics[_MOMENTS] = self.moments.means
         self._names = list(own)
         self._owners = list(own.values())  # as the module holds them

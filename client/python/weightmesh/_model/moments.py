@@ -5,10 +5,10 @@ replica's small gradient counts as much as another's large one, which under DDP 
 Common second moments remove that bias. As in Adafactor, a tensor's moments are estimated from their
 row and column means. Those lie in one small buffer, which the Mesh syncs like a running statistic.
 
-Every few steps a replica compares the means that it has written with what the syncs have made of
-them. At first it does so only for two *probes*, the model's first and last matrix, and leaves Adam
-alone. Once the probes differ, all replicas share all moments until the run ends. Replicas that read
-the same kind of data never get there, and would learn a little less with shared moments.
+Every few steps a replica takes a *look*: it compares what it has written into the buffer with what
+the syncs have made of that. At first the buffer holds only a few of Adam's updates (directions.py).
+Once those show that the data differs, all replicas share all moments until the run ends. Replicas
+that read the same kind of data never get there, and would learn a little less with shared moments.
 
 A *replica* is one of the copies of a model that train together in a *run*, usually one per machine.
 """
@@ -16,17 +16,20 @@ A *replica* is one of the copies of a model that train together in a *run*, usua
 from __future__ import annotations
 
 import logging
-from typing import Iterator, NamedTuple
+from typing import Container, Iterator, NamedTuple
 
 import torch
 
 from .._state.values import local_part
+from .directions import SAMPLES, Directions, adam_state
 from .optimizers import Optimizers
 
 _log = logging.getLogger("weightmesh")
 
-# The buffer begins with two values: whether the replica shares, and the distance of its probes.
+# The buffer begins with whether the replica shares, and how far its updates are from the others'.
+# The samples of its updates follow, and then the means.
 _HEADER = 2
+_UPDATES = slice(_HEADER, _HEADER + SAMPLES)
 # Neighbouring rows or columns share a mean, so that a tensor sends at most one value in each
 # direction for this many weights. The means then add under 2 % to the traffic.
 _WEIGHTS_PER_MEAN, _MEANS_MIN = 2048, 16
@@ -38,9 +41,6 @@ _CLASSES_MIN = 1024
 _SYNCS_MIN = 2
 # A look waits for the GPU, so looks get rarer as the run goes on, up to these numbers of steps.
 _SHARING_STEPS_MAX, _PROBING_STEPS_MAX = 8, 256
-# The data differs if the replicas' mean distance exceeds this twice in a row. Replicas with their
-# own classes have about 1, and replicas that read one sequence each of the same text about 0.6.
-_DISTANCE_MAX = 0.7
 # A look shrinks a moment to no less than this share, so that no update becomes huge. The estimate
 # may be far too low for one weight, or only the moments of a new replica may have arrived.
 _SHRINK_MIN = 0.5
@@ -55,14 +55,22 @@ class _Place(NamedTuple):
 
 
 class Moments:
-    """`means` is the buffer. With `always`, the replica shares its moments from the start."""
+    """`means` is the buffer. With `always`, the replica shares its moments from the start.
+
+    `tables` has the ids of the embeddings and output layers among the parameters.
+    """
 
     def __init__(
-        self, parameters: list[torch.Tensor], optimizers: Optimizers, always: bool
+        self,
+        parameters: list[torch.Tensor],
+        tables: Container[int],
+        optimizers: Optimizers,
+        always: bool,
     ) -> None:
+        self._directions = Directions(parameters, tables, optimizers)
         self.is_sharing, self._optimizers = always, optimizers
         self._places: list[_Place] = []
-        end, device = _HEADER, None
+        end, device = _UPDATES.stop, None
         limit_min = max(_MEANS_MIN, _MODEL_MEANS_MIN // len(parameters))
         last_matrix = max((k for k, each in enumerate(parameters) if each.dim() > 1), default=0)
         for k, parameter in enumerate(parameters):
@@ -93,41 +101,32 @@ class Moments:
                 self._look()
 
     def _look(self) -> None:
-        sharing, distance = self.means[:_HEADER].tolist()
-        did_differ, self._did_differ = self._did_differ, distance > _DISTANCE_MAX
+        sharing, disagreement = self.means[:_HEADER].tolist()
+        # Until most replicas fill the buffer, its means are too low.
+        written = self._written if self.is_sharing and sharing > 0.75 else None
+        did_differ, self._did_differ = self._did_differ, disagreement > 1
         if not self.is_sharing and (sharing > 0 or (did_differ and self._did_differ)):
             _log.info("the replicas' data differs, so they share Adam's second moments")
             self.is_sharing = True
-        found, own_distance = list(self._moments()), distance
-        if not self.is_sharing:
-            matrices = [each for each in found if each[0].parameter.dim() > 1]
-            found = matrices[:1] + matrices[1:][-1:]
-            own_distance = max((self._distance(place) for place, _ in found), default=distance)
-        for place, moment in found:
-            # Until most replicas fill the buffer, its means are too low.
-            if sharing > 0.75 and self._written is not None:
-                _follow(moment, self._written, self.means, place)
-            _measure(moment, self.means, place)
-        self.means[0], self.means[1] = self.is_sharing, own_distance
+        if self.is_sharing:
+            for place, moment in self._moments():
+                if written is not None:
+                    _follow(moment, written, self.means, place)
+                _measure(moment, self.means, place)
+        else:
+            if self._written is not None:
+                own, common = self._written[_UPDATES], self.means[_UPDATES]
+                self.means[1] = self._directions.disagreement(own, common)
+            self._directions.sample(out=self.means[_UPDATES])
+        self.means[0] = self.is_sharing
         self.means.nan_to_num_(0, 0, 0)  # the library would take NaN for a fault of the weights
         self._written = self.means.clone()
 
-    def _distance(self, place: _Place) -> float:
-        """How far the syncs have moved the rows that this replica has written, relative to them."""
-        if self._written is None or not (own := self._written[place.rows]).any():
-            return 0
-        common = self.means[place.rows]
-        return float((own - common).abs().sum() / common.sum())
-
     def _moments(self) -> Iterator[tuple[_Place, torch.Tensor]]:
         """Yields the second moments that exist, as views with two dimensions or more."""
-        states = [each.state for each in reversed(self._optimizers.alive())]  # the newest counts
         for place in self._places:
-            found = (each.get(place.parameter, {}).get("exp_avg_sq") for each in states)
-            moment = next((local_part(each) for each in found if each is not None), None)
-            # A subclass, such as 8-bit moments, may hold its values in any form.
-            if type(moment) is torch.Tensor and moment.shape == local_part(place.parameter).shape:
-                yield place, torch.atleast_1d(moment).unsqueeze(-1)
+            if state := adam_state(self._optimizers, place.parameter):
+                yield place, torch.atleast_1d(state.second_moment).unsqueeze(-1)
 
 
 def _marginals(moment: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
