@@ -354,6 +354,8 @@ typedef struct weightmesh_agreement {
   /* 1: the trainer is at its stop, and the others have called at an earlier step. Call again: if
    * they train on, that waits for them at the stop. */
   uint64_t is_early;
+  /* With WEIGHTMESH_NO_CONSENSUS: 1 if replicas with more training have left, and took it along. */
+  uint64_t lacks_training;
 } weightmesh_agreement;
 
 /* Exchanges rounds without training until all replicas agree, in any mode. They agree when the

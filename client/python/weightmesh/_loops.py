@@ -42,6 +42,14 @@ _IDLE_SECONDS_MAX = 5
 _TRAINING_ITERATIONS_MIN = 3
 
 
+def not_the_final_model(place: str) -> RuntimeError:
+    """The error at the end of a training whose last global average lacks the run's best weights."""
+    return RuntimeError(
+        "other replicas had trained further, and left the run before this one could take their "
+        f"weights. So its model, which is in {place}, is not the job's final one. Use theirs"
+    )
+
+
 class _StepWatch:
     """Detects a loop that never calls Mesh.step.
 
@@ -160,3 +168,5 @@ class Loops:
         elif stop.iterations or stop.step == mesh.steps:  # not an empty loop that the run is past
             self._schedules.undo_repeats()
             self._checkpointer.at_end(total is not None)
+            if self._checkpointer.saves and mesh._lacks_training:
+                raise not_the_final_model("its checkpoint")

@@ -79,6 +79,7 @@ class Mesh:
 
     __doc__ = (__doc__ or "") + ARGUMENTS_AND_ATTRIBUTES
     _read_start_over = staticmethod(read_start_over)
+    _lacks_training = False  # as in Training
     _starts_quantized = False  # the weights of start_step
 
     def __init__(
@@ -492,6 +493,6 @@ class Mesh:
                 course.raise_mark(Mark.STOP, 1)
             self.status, self._steps = self._replica.status, course.step
             self.consensus_is_due = bool(course.plan.consensus_is_due)
-            self.best_score = self._handover.best_score
+            self.best_score, self._lacks_training = self._handover.best_score, self._training.lacks_training
             self.local_steps, self.out_of_reach = course.plan.local_steps, self._training.out_of_reach
             self._has_heard_stop = bool(course.marks[Mark.STOP])

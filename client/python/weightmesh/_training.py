@@ -48,6 +48,7 @@ class Training:
     ):
         self.version_tracker = tracker
         self.has_dropped_checkpoint = False  # the entry has replaced weights that were trained outside the run
+        self.lacks_training = False  # the last consensus found that better weights have left the run
         self.has_own_file = False  # it resumes weights that no consensus has made equal to the others'
         self.course = course
         self.out_of_reach = 0.0
@@ -289,6 +290,7 @@ class Training:
             outcome.update(agreed_step=result.agreed_step, has_agreed=result.agreed and not result.is_apart)
             self._drive(Kind.AFTER_CONSENSUS, self._consensus_stages(result, shared, course.step), **outcome)
             self._go_on_from(result)
+        self.lacks_training = result.lacks_training
         if not result.in_mesh:
             if not saves:
                 _log.warning(

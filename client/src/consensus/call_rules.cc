@@ -60,6 +60,10 @@ Conclusion Conclude(const Caller& caller, const ConsensusOutcome& result, uint64
   if (agreed_step != 0 && !is_at_later_stop) conclusion.step = agreed_step;
   if (verdict == ModelOf::kMinority) {
     conclusion.is_partial = true;
+    // Zero holders mean that the run has had better weights. If all its replicas are here, those
+    // weights have left it.
+    conclusion.lacks_training = result.state != ConsensusState::kUnknown &&
+                                result.census.holders == 0 && members >= result.census.replicas;
     conclusion.status = {WEIGHTMESH_NO_CONSENSUS,
                          "only a part of the run has this model, with " + std::to_string(members) +
                              " of its replicas: the others are out of reach, have not called, or "

@@ -38,10 +38,11 @@ constexpr bool EndsWithoutMean(ConsensusState state) {
 struct Conclusion {
   Status status;  // OK or NO_CONSENSUS
   std::string warning = {};
-  uint64_t step = 0;        // the step from which the trainer goes on
-  bool is_partial = false;  // only a minority of the run has this model
-  bool is_half = false;     // exactly half has it, and the other half may have another
-  bool is_early = false;    // the others have called at an earlier step, so call again
+  uint64_t step = 0;            // the step from which the trainer goes on
+  bool is_partial = false;      // only a minority of the run has this model
+  bool is_half = false;         // exactly half has it, and the other half may have another
+  bool is_early = false;        // the others have called at an earlier step, so call again
+  bool lacks_training = false;  // replicas that had trained further have left the run
 };
 
 // Interprets the daemon's `result`, which must not be kUnchanged. `members` replicas now have the

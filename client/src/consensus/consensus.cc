@@ -252,6 +252,7 @@ Status Consensus::Judge(const Weights& weights, weightmesh_agreement* result) {
   result->is_partial = conclusion.is_partial;
   result->is_half = conclusion.is_half;
   result->is_early = conclusion.is_early;
+  result->lacks_training = conclusion.lacks_training;
   // The step is 0 if the replicas have no common one, and then there is nothing to remember.
   if (!conclusion.status.ok() || conclusion.step == 0) return conclusion.status;
   model_.steps.Agreed(conclusion.step);

@@ -113,6 +113,16 @@ class WhoseModel(MeshTest):
         self.assertEqual([weights["w"][0] for weights in models[:2]], [0.5] * 2)
         self.assertIn("only a part of the run", "".join(log.output))
 
+    def test_a_loop_raises_if_better_weights_have_come_and_gone_during_one_step(self):
+        weights, better = model(0), model(1000)
+        with self.mesh(weights, "slow", checkpoint=self.folder / "m", replicas_min=1) as mesh:
+            train(mesh, weights, 5)
+            with self.mesh(better, "joiner", start_step=90, replicas_min=1) as joiner:
+                train(joiner, better, 100)
+            with self.assertRaisesRegex(RuntimeError, "not the job's final one"):
+                train(mesh, weights, 100)
+        self.assertEqual(self.files(), {"m": 100})
+
     def test_a_replica_leaves_with_a_fragment_in_flight_although_another_one_hangs(self):
         options = {"local_steps": 2, "fragments": 2, "local_steps_from": 0, "replicas_min": 2}
         leaver, sleeper = in_threads(

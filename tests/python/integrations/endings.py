@@ -9,6 +9,8 @@ SIGTERM. A *quantized* checkpoint comes from a joiner that has only an 8-bit cop
 """
 
 import contextlib
+import os
+import re
 import signal
 import time
 import types
@@ -71,6 +73,15 @@ class Endings:
         self.assertEqual(stopped.error.code, 80)
         resumed = self.assert_goes_on(stopped.folder, 5)
         self.assertEqual(resumed.steps[9], self.assert_goes_on(stopped.folder, 0).steps[9])
+
+    def test_a_model_that_lacks_the_training_of_replicas_that_have_left_is_saved_and_refused(self):
+        mesh = ScriptedMesh()
+        mesh._lacks_training = True
+        self.enterContext(contextlib.chdir(self.new_folder()))  # Lightning's default_root_dir
+        found = self.start_anew(mesh=mesh, ends=RuntimeError)
+        saved = re.search("which is in (.*), is not the job's final one", str(found.error))[1]
+        self.assertTrue(os.path.exists(saved))
+        self.assertTrue(mesh.has_left)
 
     def test_the_same_script_goes_on_after_a_signal(self):
         found = self.cut_short(signal.SIGTERM)

@@ -60,6 +60,7 @@ class ScriptedMesh:
         self._requests = dict(requests)
         self.should_stop = self.consensus_is_due = self.has_left = False
         self.reports = []  # (ticket, step, path) of each checkpoint
+        self._lacks_training = False
         self.agreed = []  # the step of each consensus
         self.dumps = {}  # by step: the state_dicts of `state`
         self.losses = []  # as given to `step`

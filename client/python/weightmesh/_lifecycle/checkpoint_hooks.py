@@ -16,6 +16,8 @@ from .._checkpoint.locations import LocationLike
 class CheckpointHooks:
     """All ranks call each hook. A hook may save, and may raise SystemExit or KeyboardInterrupt."""
 
+    saves = False  # whether `at_end` averages and saves the model
+
     def busy(self) -> ContextManager[None]:
         """Surrounds each loop and each call of the Mesh. Signals are deferred within it."""
         return contextlib.nullcontext()

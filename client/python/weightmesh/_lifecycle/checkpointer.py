@@ -58,6 +58,8 @@ class Checkpointer(CheckpointHooks):
     is the version that the file already holds of this job, if any.
     """
 
+    saves = True
+
     def __init__(
         self,
         options: CheckpointOptions,

@@ -235,7 +235,7 @@ class Agreement(Sized):
         ("rejoined reserved", c_uint32),
         ("healed joined is_partial", c_uint64),
         ("warning", c_char_p),
-        ("is_half step is_unchanged is_early", c_uint64),
+        ("is_half step is_unchanged is_early lacks_training", c_uint64),
     )
 
 

@@ -68,6 +68,7 @@ class Result(NamedTuple):
     agreed_step: int = 0  # training goes on from here, which may be before this replica's step
     is_half: bool = False  # only half of the run has this model
     is_early: bool = False  # the others have called at an earlier step, so call again
+    lacks_training: bool = False  # replicas that had trained further have left the run
     is_unchanged: bool = False  # the others have not called; this is the last call's result
 
 
@@ -294,6 +295,7 @@ class Replica:
             done.last_round,
             rejoined=bool(done.joined),
             fell_behind=not agreed,
+            lacks_training=bool(done.lacks_training),
             healed=bool(done.rejoined and not done.joined),  # values were replaced without a join
         )
         if not agreed:

@@ -248,6 +248,7 @@ def _combine(results: Sequence[Result]) -> Result:
     largest = (
         *("step", "heard", "fell_behind", "healed", "wait_seconds", "out_of_reach"),
         *("transfer_seconds", "is_apart", "shared_step", "is_half", "is_unchanged"),
+        "lacks_training",
     )
     summed = ("segments", "arrived", "late", "refused", "difference_squared")
     return results[0]._replace(

@@ -13,10 +13,12 @@ the run of a loaded checkpoint whose weights our run has replaced.
 from __future__ import annotations
 
 import functools
+import os
 from typing import Any
 
 import torch
 
+from .._loops import not_the_final_model
 from .._native.saving import WriteKind
 from .._ranks.process_group import world_ranks
 from .._ranks.ranks import Ranks
@@ -114,6 +116,10 @@ class Fit:
         if has_triggered and not self._has_run_ended():
             self._replica.stop_run()
         self._replica.average()
+        if self._replica.mesh._lacks_training and not self._replica.stop_handler.is_signalled():
+            path = os.path.join(self._trainer.default_root_dir, "weightmesh-unfinished.ckpt")
+            self._trainer.save_checkpoint(path)
+            raise not_the_final_model(path)
         if self._has_run_ended() and self._replica.has_averaged:
             self._checkpoints.take_best_of_run()
         if self._replica.stop_handler.is_signalled():

@@ -21,6 +21,7 @@ from typing import Any, NoReturn, Sized
 import torch
 import transformers
 
+from .._loops import not_the_final_model
 from .._native.saving import SavePlan, WriteKind
 from .._ranks.process_group import world_ranks
 from ._framework_replica import FrameworkReplica, Settings
@@ -97,6 +98,8 @@ class Training(transformers.TrainerCallback):
             has_run_ended = self._has_run_ended()
             if self._progress.has_gone_back and not self._trainer.control.should_training_stop:
                 self._fail_at_early_end()
+            if self.mesh._lacks_training and not self._replica.stop_handler.is_signalled():
+                raise not_the_final_model(self._save_unfinished())
             if self._args.load_best_model_at_end and has_run_ended and self._replica.has_averaged:
                 self._saver.take_best()
             if self._replica.stop_handler.is_signalled():
@@ -257,10 +260,14 @@ class Training(transformers.TrainerCallback):
         if not self._is_cut_short:
             self._saver.remove_all_but_best()
 
+    def _save_unfinished(self) -> str:
+        folder = os.path.join(self._args.output_dir, _UNFINISHED)
+        self._trainer.save_model(folder)
+        return folder
+
     def _fail_at_early_end(self) -> NoReturn:
         """Only a loop that EpochLoop cannot extend ends without `should_training_stop`."""
-        state, folder = self._state, os.path.join(self._args.output_dir, _UNFINISHED)
-        self._trainer.save_model(folder)
+        state, folder = self._state, self._save_unfinished()
         raise RuntimeError(
             f"this replica has stopped at step {state.global_step} of {state.max_steps}, so its "
             f"model in {folder} is not the final one. It had gone back to the others' step, and "
