@@ -18,7 +18,7 @@ from ._state.handover import read_blob
 from ._state.packing import fingerprint
 from ._state.pretrained import SIGNAL_STEP, TAKEN, Pretrained
 from ._lr_monitor import LearningRateMonitor
-from ._native.replica import Result
+from ._native.result import Result
 from ._native.retry import RetryReason, Tries
 from ._native.transfer import TransferError
 from ._model_version import VersionTracker

@@ -12,7 +12,7 @@ from ranks.groups import GroupsTest, steps_with_messages
 from training.streaming_torch_test import STREAMS, train, whole
 from training.streaming_torch_test import network as deep_network
 
-from weightmesh._native.replica import Result
+from weightmesh._native.result import Result
 
 
 def network(seed):

@@ -9,7 +9,8 @@ import numpy
 
 from meshes import MeshTest, Scheduler, in_threads, move_step
 
-from weightmesh._native.replica import Replica, Result
+from weightmesh._native.replica import Replica
+from weightmesh._native.result import Result
 
 FOR_EVER = 10**12
 

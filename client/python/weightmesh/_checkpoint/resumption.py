@@ -47,7 +47,8 @@ from .overwrite_guard import OverwriteGuard
 from .resume_options import ResumeOptions
 
 if TYPE_CHECKING:
-    from .._native.replica import Replica, Result
+    from .._native.replica import Replica
+    from .._native.result import Result
     from .._state.handover import Handover
     from .initial_model import InitialModel
 

@@ -30,7 +30,8 @@ import torch
 import torch.distributed as dist
 
 from .._native import library as _library
-from .._native.replica import Replica, Result
+from .._native.replica import Replica
+from .._native.result import Result
 from .._native.retry import RetryReason, Tries
 
 _log = logging.getLogger("weightmesh")
