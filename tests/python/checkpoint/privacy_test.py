@@ -19,7 +19,7 @@ import meshes  # noqa: F401
 from checkpoint.checkpoint_samples import at_step
 from machine import needs
 
-from weightmesh._checkpoint import draft, fallbacks
+from weightmesh._checkpoint import draft, locations
 from weightmesh._checkpoint.capture import Capture
 from weightmesh._checkpoint.entries import ReplacePolicy
 from weightmesh._checkpoint.format import prepare_checkpoint
@@ -93,7 +93,7 @@ class Checkpoints(PrivacyTest):
         self.path = self.folder / "closed/model.npz"
         self.path.parent.mkdir(0o700)
         self.write()
-        copy = self.folder / fallbacks.local_locations(self.path)[0].name
+        copy = self.folder / locations.local_locations(self.path)[0].name
         self.write(copy)
         self.assertEqual(mode(copy), "600")
 

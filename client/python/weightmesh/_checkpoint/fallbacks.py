@@ -13,29 +13,18 @@ A *job* is one training across all its restarts. Each checkpoint's header names 
 from __future__ import annotations
 
 import contextlib
-import hashlib
 import os
 from pathlib import Path
 from typing import Callable, Optional
 
-from .._folder import local_folders
 from .._native.resume import Holding
 from .draft import remove_committed
 from .entries import Header
 from .founders import choose, report_of
-from .locations import Location, beside, full_name
+from .locations import Location, beside, local_locations
 
 # Reads the header of a checkpoint. It returns None if there is no readable one.
 FindHeader = Callable[[Location], Optional[Header]]
-
-_NAME_LENGTH_MAX = 40  # of the checkpoint's name, as part of a local copy's name
-
-
-def local_locations(location: Location) -> list[Path]:
-    """The possible paths of a local copy, best first. A digest ties them to `location`."""
-    digest = hashlib.sha256(os.fsencode(full_name(location))).hexdigest()[:8]
-    name = f"weightmesh-unsaved-{digest}-{location.name[-_NAME_LENGTH_MAX:]}"
-    return [folder / name for folder in local_folders()]
 
 
 def local_copies(location: Location) -> list[Path]:

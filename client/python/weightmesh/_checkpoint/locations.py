@@ -6,13 +6,17 @@ Path, so most of the checkpoint code treats both alike. The functions here cover
 
 from __future__ import annotations
 
+import hashlib
 import os
 import re
 import urllib.parse
 from pathlib import Path
 from typing import IO, Callable, TypeVar, Union
 
+from .._folder import local_folders
 from .url import Url
+
+_NAME_LENGTH_MAX = 40  # of the checkpoint's name, as part of a local copy's name
 
 T = TypeVar("T")
 Location = Union[Path, Url]
@@ -73,3 +77,10 @@ def read_file(location: Location, parse: Callable[[IO[bytes]], T], is_whole: boo
         return location.read(parse, is_whole)
     with open(location, "rb") as file:
         return parse(file)
+
+
+def local_locations(location: Location) -> list[Path]:
+    """The possible paths of a local copy, best first. A digest ties them to `location`."""
+    digest = hashlib.sha256(os.fsencode(full_name(location))).hexdigest()[:8]
+    name = f"weightmesh-unsaved-{digest}-{location.name[-_NAME_LENGTH_MAX:]}"
+    return [folder / name for folder in local_folders()]

@@ -12,8 +12,7 @@ import re
 from pathlib import Path
 
 from .._permissions import PRIVATE_FILE, PRIVATE_FOLDER, Permissions, narrowest
-from .fallbacks import local_locations
-from .locations import Location
+from .locations import Location, local_locations
 
 
 def permissions_for(target: Path, named: Location, is_folder: bool = False) -> Permissions | None:

@@ -21,8 +21,7 @@ from .._ranks.ranks import Ranks
 from .cancellation import Cancellation, Cancelled
 from .entries import Saved
 from .format import explaining_write_errors
-from .locations import Location
-from .fallbacks import local_locations
+from .locations import Location, local_locations
 from .url import StoreError, Url
 
 _log = logging.getLogger("weightmesh")

@@ -39,10 +39,10 @@ import contextlib
 import enum
 import functools
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Callable, NamedTuple
+from typing import TYPE_CHECKING, Any, Callable, NamedTuple, Protocol
 
 from .._model.protocol import ModelWeights
-from .._model_version import ModelVersion
+from .._model_version import ModelVersion, VersionTracker
 from .._ranks.ranks import Ranks
 from .._state.parts import State
 from .cancellation import Cancellation
@@ -65,9 +65,23 @@ from .url import Url
 from .write_policy import PreparedModel, WritePolicy
 
 if TYPE_CHECKING:
+    from .._native.course import Course
     from .._native.replica import Replica
-    from .._training import Training
+    from .global_copy import GlobalCopy
     from .initial_model import InitialModel
+
+
+class Training(Protocol):
+    """What a Saver needs to know about the training. The Mesh's Training documents these."""
+
+    course: Course
+    version_tracker: VersionTracker
+
+    def has_untouched_global_model(self) -> bool: ...
+
+    def global_copy(self) -> GlobalCopy | None: ...
+
+    def union_over_replicas(self, names: set[str]) -> set[str]: ...
 
 
 class Progress(NamedTuple):

@@ -23,16 +23,21 @@ import logging
 import re
 import reprlib
 import weakref
-from typing import TYPE_CHECKING, Mapping
+from typing import Mapping, Protocol
 
 from .._ranks.ranks import Ranks
 from .._types import StateKey, Stateful
 
-if TYPE_CHECKING:
-    from .._checkpoint.lease import UrlLock
-    from .._folder import FolderLock
-
 _log = logging.getLogger("weightmesh")
+
+
+class Lock(Protocol):
+    """A lock that all replicas see which resume from one checkpoint, on a disk or in a bucket."""
+
+    def take(self) -> bool: ...
+
+    def release(self) -> None: ...
+
 
 # A key in a checkpoint's state. It says that several replicas write this file.
 _SHARED = ".shared"
@@ -63,14 +68,14 @@ class DataLoaders:
             if not any(hasattr(part, attribute) for attribute in others)
         }
         self._positioned: set[StateKey] = set()  # these have read data, or loaded a position
-        self._lock: FolderLock | UrlLock | None = None
+        self._lock: Lock | None = None
         self._owns_file = True  # the loaders in the checkpoint are ours to continue
         self._rank_count = 1  # the number of processes that form this replica
         # Two sets of states by which a load can be undone. `note_step` drops both.
         self._before_shared_load: dict[StateKey, object] = {}  # `before_join` restores these
         self._initial: dict[StateKey, object] = {}  # before any load; for `restore_initial`
 
-    def claim(self, lock: FolderLock | UrlLock, ranks: Ranks) -> None:
+    def claim(self, lock: Lock, ranks: Ranks) -> None:
         """Decides whether this replica continues the loaders that a checkpoint has stored.
 
         Of the replicas that resume from one file, only the first to take `lock` does.
@@ -79,7 +84,7 @@ class DataLoaders:
         self._owns_file = ranks.on_first(lambda: self._take_lock(lock))
         self._rank_count = ranks.count
 
-    def _take_lock(self, lock: FolderLock | UrlLock) -> bool:
+    def _take_lock(self, lock: Lock) -> bool:
         """Whether this replica gets the file's loaders. It does if no lock applies."""
         self.release()
         if any(self._is_loader(name, part.state_dict()) for name, part in self._parts.items()):

@@ -18,7 +18,7 @@ import re
 import shutil
 from pathlib import Path
 
-from .. import version
+from .._native.library import library
 from .._version import VERSION
 from . import groups
 from .context import Context
@@ -37,7 +37,8 @@ def check_machine(context: Context) -> None:
     def check() -> str:
         recorder.fact("weightmesh", VERSION)
         _record_system(recorder)
-        recorder.fact("weightmesh", f"{VERSION}, library {version()}")
+        library_version = library().weightmesh_version().decode()
+        recorder.fact("weightmesh", f"{VERSION}, library {library_version}")
         daemon = context.start_daemon("--paths=tcp,stream", "--insecure-tcp-weights")
         recorder.progress("waiting for doctor")
         found = daemon.examine()

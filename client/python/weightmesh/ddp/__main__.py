@@ -8,7 +8,7 @@ The agent runs all ranks of this machine, and its exit code says how they have e
 import json
 import sys
 
-from ..launcher.main import exit_code_of
+from ..launcher.exit_codes import exit_code_of
 from .agent import Agent
 from .plan import Plan
 

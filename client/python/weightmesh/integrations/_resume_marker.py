@@ -28,7 +28,7 @@ from typing import Any, Iterable, Sequence
 
 import torch
 
-from .._checkpoint.fallbacks import local_locations
+from .._checkpoint.locations import local_locations
 from .._folder import FolderLock, read_json, write_json
 from .._permissions import Permissions, create_folder
 from .._ranks.ranks import Ranks

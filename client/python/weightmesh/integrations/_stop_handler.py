@@ -25,7 +25,7 @@ from pathlib import Path
 from typing import Callable
 
 from .._checkpoint.entries import Saved
-from .._checkpoint.fallbacks import local_locations
+from .._checkpoint.locations import local_locations
 from .._lifecycle.controller import Controller, MakeExit, end_script
 from .._lifecycle.signals import ENDING, signals
 from .._lifecycle.writes import Operator

@@ -22,9 +22,9 @@ from .._notebook import AGAIN, FINISH, LINE_VARIABLE, READY, STOP
 from .._version import VERSION
 from . import command_line, job_token, join_command
 from .announcements import join_line
+from .exit_codes import exit_code_of
 from .folder import PrivateFolder
 from .launch import Launch
-from .main import exit_code_of
 from .member import Joined
 from .messages import JOB_IS_OVER, say
 from .programs import Programs

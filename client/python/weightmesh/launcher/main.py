@@ -14,19 +14,18 @@ import os
 import stat
 import sys
 from pathlib import Path
-from typing import Callable
 
 from .._version import VERSION
 from ..check.command import run_checks
 from . import command_line, job_token, slurm, steering
+from .exit_codes import exit_code_of
 from .folder import PrivateFolder
 from .guard import run_guarded
 from .job_token import Token
 from .launch import Launch
-from .messages import is_terminal, report_error
+from .messages import is_terminal
 from .programs import Programs
 from .request import Request, make_check_request, make_request
-from .signals import ignore_until_exit
 from .status import show_status, watch_status
 from .trainers import resolve_command
 
@@ -122,16 +121,3 @@ def _act() -> int:
 def main() -> int:
     """Returns the exit code."""
     return exit_code_of(_act)
-
-
-def exit_code_of(act: Callable[[], int]) -> int:
-    """Returns the exit code of act(). An error is printed, and becomes an exit code.
-
-    The process ignores signals afterwards, so it must exit.
-    """
-    try:
-        return act()
-    except (ValueError, RuntimeError, OSError) as error:
-        return report_error(error)
-    finally:
-        ignore_until_exit()
