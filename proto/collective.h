@@ -1,6 +1,6 @@
 // The protocol between the *agent* of `weightmesh run --ddp` and its daemon, over the daemon's Unix
 // socket. The agent takes the place of torchrun on one machine, and asks the daemon for collectives
-// across machines. client/python/weightmesh/ddp/daemon_client.py mirrors this file.
+// across machines. client/python/weightmesh/ddp/base/daemon_client.py mirrors this file.
 //
 //   agent  -> daemon   kAgentRequest   first kEnter, and then one request at a time
 //   daemon -> agent    kAgentAnswer    any number of kNotice, then one other answer

@@ -214,7 +214,7 @@ class PackageWheel(Wheel):
         f'Requires-Dist: weightmesh-daemon=={VERSION}; extra == "daemon"\n'
         'Provides-Extra: s3\nRequires-Dist: s3fs>=2023.12; extra == "s3"\n'
     )
-    scripts = {"weightmesh": "weightmesh.launcher.main:main"}
+    scripts = {"weightmesh": "weightmesh._command:main"}
     targets = ("weightmesh",)
     definitions = {"WEIGHTMESH_CLIENT_ONLY": "ON"}
 

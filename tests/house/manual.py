@@ -61,7 +61,7 @@ def call_of(function: ast.FunctionDef) -> str:
 
 def reference_faults(root: Path) -> Iterator[str]:
     page = (root / REFERENCE).read_text(encoding="utf-8")
-    module = ast.parse((root / PACKAGE / "_mesh.py").read_text(encoding="utf-8"))
+    module = ast.parse((root / PACKAGE / "_mesh/mesh.py").read_text(encoding="utf-8"))
     classes = {node.name: node for node in module.body if isinstance(node, ast.ClassDef)}
     functions = [node for node in classes["Mesh"].body if isinstance(node, ast.FunctionDef)]
     properties = {each.name for each in functions if each.decorator_list}

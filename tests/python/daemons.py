@@ -19,7 +19,7 @@ if not os.environ.get("WEIGHTMESH_TEST_INSTALLED"):  # set it to test a wheel th
     os.environ["WEIGHTMESH_LIBRARY"] = str(BUILD / "lib/libweightmesh.so")
     sys.path.insert(0, str(CHECKOUT / "client/python"))
 
-from weightmesh.launcher.daemon import Daemon  # noqa: E402
+from weightmesh.launcher.node.daemon import Daemon  # noqa: E402
 
 # A failure-detection time of a minute, so that a daemon on a busy host is not declared dead.
 PATIENT = "--detection-target-ms=60000"

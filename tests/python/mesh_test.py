@@ -18,7 +18,7 @@ from meshes import MeshTest
 import weightmesh
 from weightmesh._native import course as _course
 from weightmesh._native import library as _library
-from weightmesh import _names
+from weightmesh._base import names as _names
 from weightmesh._state.parts import State
 
 HEADER = pathlib.Path(__file__).parents[2] / "client/include/weightmesh/weightmesh.h"

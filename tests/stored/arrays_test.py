@@ -8,8 +8,9 @@ from unittest import mock
 from resuming import REVISIONS, ResumingTest
 from stored_samples import copy_sample
 
-from weightmesh import _writer, is_writer
-from weightmesh._model_version import VersionTracker
+from weightmesh._mesh import writer as _writer
+from weightmesh import is_writer
+from weightmesh._base.model_version import VersionTracker
 
 
 class Checkpoints(ResumingTest):

@@ -9,10 +9,10 @@ from stored_samples import SAMPLES, SCRIPTS, copy_sample, read_json
 import ddp_job
 from ddp.ddp_jobs import DdpTest
 
-from weightmesh import _regime
-from weightmesh._checkpoint.cancellation import Cancellation
-from weightmesh.ddp.rescue_file import RescueFile
-from weightmesh.ddp.save_record import SaveRecord
+from weightmesh._base import regime as _regime
+from weightmesh._storage.cancellation import Cancellation
+from weightmesh.ddp.files.rescue_file import RescueFile
+from weightmesh.ddp.files.save_record import SaveRecord
 
 
 class Files(DdpTest):

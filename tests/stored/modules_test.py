@@ -9,7 +9,7 @@ from stored_samples import copy_sample
 
 import mesh_job
 
-from weightmesh import _regime
+from weightmesh._base import regime as _regime
 
 
 class Checkpoints(ResumingTest):

@@ -7,7 +7,7 @@ from stored_samples import SAMPLES, copy_sample, read_json
 from meshes import MeshTest
 
 import mesh_job
-from weightmesh._checkpoint.format import read_checkpoint
+from weightmesh._storage.format import read_checkpoint
 
 # The revisions of the releases 0.2 to 0.7.
 REVISIONS = "860a97f", "6522e8a5", "9d42c733", "9dc736fb", "719d23ef", "4624cc8e"

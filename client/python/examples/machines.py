@@ -27,9 +27,9 @@ CHECKOUT = Path(__file__).resolve().parents[3]
 BUILD = Path(os.environ.get("WEIGHTMESH_BUILD", CHECKOUT / "build/release")).resolve()
 
 if TYPE_CHECKING:
-    from weightmesh.launcher.daemon import Daemon
+    from weightmesh.launcher.node.daemon import Daemon
 else:  # not imported, because a benchmark may want the package of another checkout
-    _file = CHECKOUT / "client/python/weightmesh/launcher/daemon.py"
+    _file = CHECKOUT / "client/python/weightmesh/launcher/node/daemon.py"
     _spec = importlib.util.spec_from_file_location("launcher_daemon", _file)
     _module = importlib.util.module_from_spec(_spec)
     _spec.loader.exec_module(_module)

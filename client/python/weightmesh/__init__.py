@@ -17,15 +17,15 @@ for rank 0, so a script asks `weightmesh.is_writer(folder)` before it writes fil
 """
 import logging
 
+from ._base import once
+from ._mesh.mesh import Mesh, Round
+from ._mesh.writer import is_writer
 from ._native import library as _library
-from . import _once
-from ._mesh import Mesh, Round
-from ._notebook import Job, launch
-from ._writer import is_writer
+from .launcher.notebook import Job, launch
 
 __all__ = ["Job", "Mesh", "Round", "is_writer", "launch", "version"]
 
-logging.getLogger("weightmesh").addFilter(_once.is_news)
+logging.getLogger("weightmesh").addFilter(once.is_news)
 
 
 def version() -> str:

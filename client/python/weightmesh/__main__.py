@@ -2,7 +2,7 @@
 
 import sys
 
-from .launcher.main import main
+from ._command import main
 
 if __name__ == "__main__":
     sys.exit(main())

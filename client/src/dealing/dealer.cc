@@ -13,7 +13,7 @@ constexpr double kUnequalRatio = 1.25;
 constexpr uint64_t kPassUsMin = 10'000;
 // A new measurement replaces the table's speeds only if one differs by this factor.
 constexpr double kChangedRatio = 1.1;
-// A machine's speed is the median of this many steps, as is its step time (ddp/passes.py).
+// A machine's speed is the median of this many steps, as is its step time (ddp/script/passes.py).
 constexpr uint64_t kTimedSteps = 9;
 // The first steps of a machine include compilation and the start of its data loader.
 constexpr uint64_t kWarmUpSteps = 4;

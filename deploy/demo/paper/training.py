@@ -13,7 +13,7 @@ from typing import NamedTuple
 from methods import ALL_REDUCE, Method
 
 sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[3] / "client/python"))
-from weightmesh.launcher.daemon import Daemon
+from weightmesh.launcher.node.daemon import Daemon
 
 _REPORT_EVERY = 10
 _MODEL_BYTES = 4 * 16_282  # MLP 16-128-64-64-26 in fp32

@@ -11,8 +11,8 @@ import subprocess
 from pathlib import Path
 from typing import Any, Sequence
 
-from weightmesh.launcher.children import ends_with_parent
-from weightmesh.launcher.messages import describe_end
+from weightmesh._base.children import ends_with_parent
+from weightmesh._base.messages import describe_end
 
 
 class Failure(Exception):

@@ -18,9 +18,9 @@ import re
 import signal
 from pathlib import Path
 
-from weightmesh.launcher import children
-from weightmesh.launcher.addresses import LOOPBACK, PAGE_PORT, try_port
-from weightmesh.launcher.daemon import Daemon
+from weightmesh._base import children
+from weightmesh.launcher.host.addresses import LOOPBACK, PAGE_PORT, try_port
+from weightmesh.launcher.node.daemon import Daemon
 
 from .child import Child, Failure, log_ends
 from .options import Options

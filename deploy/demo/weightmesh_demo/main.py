@@ -14,8 +14,8 @@ import tempfile
 from pathlib import Path
 from typing import Sequence
 
-from weightmesh.launcher.messages import say
-from weightmesh.launcher.signals import ENDING
+from weightmesh._base.messages import say
+from weightmesh.launcher.host.signals import ENDING
 
 from .child import Failure
 from .demo import Demo

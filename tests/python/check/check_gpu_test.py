@@ -35,7 +35,7 @@ if any("weightmesh.check" in each for each in sys.orig_argv[:3]):
 class GpuTest(CheckTest):
     def environment(self, **variables):
         environment = super().environment(**{"CUDA_VISIBLE_DEVICES": "0", **variables})
-        imports = f"{environment['PYTHONPATH']}/weightmesh/ddp/imports.py"
+        imports = f"{environment['PYTHONPATH']}/weightmesh/ddp/base/imports.py"
         (self.folder / "sitecustomize.py").write_text(SITE.format(imports=imports))
         environment["PYTHONPATH"] += f":{self.folder}:{TESTS}"
         return environment

@@ -16,7 +16,7 @@ from launcher.launches import Launch
 SELECTED = """
 import sys
 from weightmesh.check import command, scheduler
-from weightmesh.launcher.main import main
+from weightmesh._command import main
 scheduler.GROUPS = [group for group in scheduler.GROUPS if group.name in {groups!r}]
 command._SECONDS_MAX, command._LINK_SECONDS = {seconds}, 0
 sys.exit(main())

@@ -26,8 +26,9 @@ from launcher.launcher_test import FIRST, LauncherTest, python
 from launcher.launches import eventually
 from meshes import SECONDS_MAX
 
-from weightmesh._checkpoint import lease, retries
-from weightmesh._checkpoint.upload import Upload
+from weightmesh._storage import lease
+from weightmesh._checkpoint import retries
+from weightmesh._storage.upload import Upload
 
 URL = "s3://runs/run.npz"
 BUCKET = Bucket()

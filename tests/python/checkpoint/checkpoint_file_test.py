@@ -24,8 +24,8 @@ import numpy
 import meshes  # noqa: F401
 from checkpoint.checkpoint_samples import FOLDER, assert_same, at_step, state_without_torch, values
 
-from weightmesh._checkpoint import draft as _draft
-from weightmesh._checkpoint.format import read_checkpoint, write_checkpoint
+from weightmesh._storage import draft as _draft
+from weightmesh._storage.format import read_checkpoint, write_checkpoint
 
 FORK = multiprocessing.get_context("fork")
 
@@ -105,7 +105,7 @@ class EitherKind:
             (model if isinstance(model, dict) else model.state_dict())["0.bias"][1] = value
             with self.assertRaisesRegex(ValueError, f"0.bias holds {name}.* not written"):
                 write_checkpoint(self.path, model, at_step(2, {}), since=0)
-            with mock.patch("weightmesh._checkpoint.files.check_before_write"):
+            with mock.patch("weightmesh._storage.files.check_before_write"):
                 write_checkpoint(self.path, model, at_step(2, {}), since=0)
             self.assert_refused(f"damaged: 0.bias holds {name}.* lower the learning rate")
 
@@ -242,7 +242,7 @@ class EitherKind:
     def test_a_later_format_and_another_model_are_refused(self):
         self.write(1)
         self.assert_refused(r"another model: its 0.\w+ has shape \(2,.*not \(3,", width=3)
-        with mock.patch("weightmesh._checkpoint.entries.FORMAT", 2):
+        with mock.patch("weightmesh._storage.entries.FORMAT", 2):
             self.write(2)
         self.assert_refused("has format 2.*later release")
 

@@ -18,7 +18,7 @@ import numpy
 import torch
 from checkpoint.checkpoint_samples import assert_same, at_step, network, state_without_torch
 
-from weightmesh._checkpoint.format import read_checkpoint, write_checkpoint
+from weightmesh._storage.format import read_checkpoint, write_checkpoint
 
 torch.set_num_threads(1)
 
@@ -117,7 +117,7 @@ class Modules(checkpoint_file_test.EitherKind, unittest.TestCase):
         for content in network(9).state_dict(), network(9), {**entries, "state": {"a": trap}}:
             torch.save(content, self.path)
             self.assert_refused("not a checkpoint")
-            with mock.patch("weightmesh._checkpoint.module._SAFE_LOAD_FROM", (99,)):
+            with mock.patch("weightmesh._storage.module._SAFE_LOAD_FROM", (99,)):
                 self.assert_refused("not a checkpoint")
             self.write(10)
         self.assertEqual(os.listdir(self.folder), ["model.pt"])
@@ -141,7 +141,7 @@ class Arrays(unittest.TestCase):
         path = self.enterContext(tempfile.TemporaryDirectory()) + "/model.npz"
         script = (
             "import meshes, sys, checkpoint.checkpoint_samples as samples\n"
-            "import weightmesh._checkpoint.format as c\n"
+            "import weightmesh._storage.format as c\n"
             "rest = samples.at_step(1, samples.state_without_torch())\n"
             "c.write_checkpoint(sys.argv[1], {}, rest, 0)\n"
             "assert c.read_checkpoint(sys.argv[1], {}).version.step == 1\n"

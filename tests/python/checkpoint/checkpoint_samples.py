@@ -11,8 +11,8 @@ import unittest
 import numpy
 
 import meshes  # noqa: F401
-from weightmesh._checkpoint.entries import Checkpoint
-from weightmesh._model_version import ModelVersion
+from weightmesh._storage.entries import Checkpoint
+from weightmesh._base.model_version import ModelVersion
 
 SAMPLES = pathlib.Path(__file__).parents[2] / "stored/samples"
 FOLDER = SAMPLES / "2aa631ea"

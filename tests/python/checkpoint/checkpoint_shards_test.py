@@ -30,8 +30,8 @@ from checkpoint.checkpoint_samples import (
 )
 from ranks.groups import GroupsTest
 
-from weightmesh._checkpoint import shards as _checkpoint_shards
-from weightmesh._checkpoint.format import read_checkpoint, write_checkpoint
+from weightmesh._storage import shards as _checkpoint_shards
+from weightmesh._storage.format import read_checkpoint, write_checkpoint
 
 
 def sharded(value=None, width=3):

@@ -23,8 +23,9 @@ from unittest import mock
 from daemons import DaemonTest
 
 import weightmesh
-from weightmesh import _folder, _writer
-from weightmesh._model_version import VersionTracker
+from weightmesh._base import folder as _folder
+from weightmesh._mesh import writer as _writer
+from weightmesh._base.model_version import VersionTracker
 
 FORK = multiprocessing.get_context("fork")
 logging.getLogger("weightmesh").addHandler(logging.NullHandler())

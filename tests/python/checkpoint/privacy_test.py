@@ -19,12 +19,13 @@ import meshes  # noqa: F401
 from checkpoint.checkpoint_samples import at_step
 from machine import needs
 
-from weightmesh._checkpoint import draft, locations
-from weightmesh._checkpoint.capture import Capture
-from weightmesh._checkpoint.entries import ReplacePolicy
-from weightmesh._checkpoint.format import prepare_checkpoint
-from weightmesh._folder import write_json
-from weightmesh.ddp.save_record import keep_files
+from weightmesh._checkpoint import fallbacks
+from weightmesh._storage import draft, locations
+from weightmesh._storage.capture import Capture
+from weightmesh._storage.entries import ReplacePolicy
+from weightmesh._storage.format import prepare_checkpoint
+from weightmesh._base.folder import write_json
+from weightmesh.ddp.files.save_record import keep_files
 
 NOBODY = 65534
 ACCESS_ACL, DEFAULT_ACL = "system.posix_acl_access", "system.posix_acl_default"
@@ -147,7 +148,7 @@ class OtherFiles(PrivacyTest):
 class CopiesOnOtherMachines(PrivacyTest):
     def copy(self, source: str, file: str, receiver: str, group_exists: bool = True) -> str:
         """The mode of a copy, given those of the two working folders and of the original."""
-        from weightmesh.ddp import copy_permissions
+        from weightmesh.ddp.files import copy_permissions
 
         self.addCleanup(os.chdir, os.getcwd())
         folders = [Path(tempfile.mkdtemp(dir=self.folder)) for _ in range(2)]
@@ -172,7 +173,7 @@ class CopiesOnOtherMachines(PrivacyTest):
 
     def test_a_closed_working_folder_counts(self) -> None:
         self.assertEqual(self.copy("700", "644", "700"), "644")
-        with mock.patch("weightmesh.ddp.copy_permissions._is_closed", return_value=False):
+        with mock.patch("weightmesh.ddp.files.copy_permissions._is_closed", return_value=False):
             self.assertEqual(self.copy("700", "644", "755"), "600")
 
 

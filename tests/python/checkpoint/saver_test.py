@@ -15,7 +15,7 @@ import numpy
 
 from meshes import SECONDS_MAX, MeshTest, Scheduler
 
-from weightmesh._checkpoint.files import ArrayFile
+from weightmesh._storage.files import ArrayFile
 from weightmesh._native.replica import Replica
 
 EVERY_SECONDS = 600  # the default of checkpoint_every; a step of this length makes a write due

@@ -18,12 +18,12 @@ from machine import needs
 from operators import Operator
 from ranks.groups import GroupsTest
 
-from weightmesh._checkpoint.cancellation import Cancellation, Cancelled
-from weightmesh._checkpoint.capture import Capture
-from weightmesh._checkpoint.entries import Checkpoint, ReplacePolicy
-from weightmesh._checkpoint.format import prepare_checkpoint
+from weightmesh._storage.cancellation import Cancellation, Cancelled
+from weightmesh._storage.capture import Capture
+from weightmesh._storage.entries import Checkpoint, ReplacePolicy
+from weightmesh._storage.format import prepare_checkpoint
 from weightmesh._checkpoint.saver import SaveReason
-from weightmesh._model_version import ModelVersion
+from weightmesh._base.model_version import ModelVersion
 
 
 def new_model():

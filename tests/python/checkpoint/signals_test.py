@@ -23,7 +23,7 @@ import os, sys, threading, time, numpy
 from signal import *
 sys.path.insert(0, {package!r})
 import weightmesh
-from weightmesh._checkpoint.files import ArrayFile
+from weightmesh._storage.files import ArrayFile
 signal(SIGINT, default_int_handler); signal(SIGHUP, SIG_DFL)  # the test may ignore them
 PATH = {options!r}["checkpoint"]
 weights = numpy.zeros(100, "f")

@@ -20,8 +20,8 @@ import numpy
 from checkpoint.saver_test import EVERY_SECONDS, CheckpointTest, new_model, stored
 from meshes import SECONDS_MAX, in_threads
 
-from weightmesh._checkpoint import capture, lease
-from weightmesh._checkpoint.files import ArrayFile
+from weightmesh._storage import capture, lease
+from weightmesh._storage.files import ArrayFile
 
 
 class WritesTest(CheckpointTest):

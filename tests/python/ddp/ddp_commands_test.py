@@ -21,9 +21,9 @@ from launcher.launcher_test import TOKEN
 from machine import needs
 from torch.distributed.run import get_args_parser
 
-from weightmesh.ddp.differences import Invocation
-from weightmesh.launcher import command_line
-from weightmesh.launcher.request import make_request
+from weightmesh.ddp.collectives.differences import Invocation
+from weightmesh.launcher.arguments import command_line
+from weightmesh.launcher.arguments.request import make_request
 
 TORCHRUN = sys.executable, "-m", "torch.distributed.run"
 ACCELERATE_CONFIG = """
@@ -40,7 +40,7 @@ rdzv_backend: static
 
 class Flags(unittest.TestCase):
     def request(self, line, token=TOKEN, **variables):
-        with mock.patch("weightmesh.launcher.torchrun_flags.say") as self.said:
+        with mock.patch("weightmesh.launcher.arguments.torchrun_flags.say") as self.said:
             options = command_line.parse(["run", "--ddp", *line.split()], "1")
             return make_request(options, {"WEIGHTMESH_TOKEN": token, **variables})
 

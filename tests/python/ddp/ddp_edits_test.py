@@ -13,8 +13,8 @@ import unittest
 import meshes  # noqa: F401
 import torch
 
-from weightmesh.ddp.votes import Vote, find_obstacle
-from weightmesh.ddp.weight_watch import WeightWatch
+from weightmesh.ddp.averaging.votes import Vote, find_obstacle
+from weightmesh.ddp.averaging.weight_watch import WeightWatch
 
 
 def new_watch(parameters, passes):

@@ -4,8 +4,8 @@ import unittest
 
 import meshes  # noqa: F401
 import torch
-from weightmesh.ddp.master_copies import holds_master_copies
-from weightmesh.ddp.models import Models
+from weightmesh.ddp.script.master_copies import holds_master_copies
+from weightmesh.ddp.script.models import Models
 
 
 class Wrapper(torch.nn.Module):

@@ -16,7 +16,7 @@ from ddp.ddp_jobs import NEWS, PLAIN, DdpTest
 from ddp.differential.generator import SHARDED_SEEDS, generate
 from ddp.differential.runner import FIRST_SEED, assert_all_pass
 from launcher.launches import Launch
-from weightmesh.launcher import gpus
+from weightmesh.launcher.host import gpus
 
 SCRIPTS = PLAIN.with_name("nccl_scripts.py")
 IS_MOCK = "gpu_double_nccl" in os.environ.get("LD_PRELOAD", "")

@@ -14,9 +14,9 @@ from ddp.ddp_jobs import RESCUED, DdpTest
 from launcher.launcher_test import python
 from machine import needs
 
-from weightmesh._checkpoint.cancellation import Cancellation
+from weightmesh._storage.cancellation import Cancellation
 from weightmesh._ranks.ranks import Ranks
-from weightmesh.ddp.rescue_file import RescueFile
+from weightmesh.ddp.files.rescue_file import RescueFile
 from weightmesh.integrations._saving import save_with_lightning
 
 LOOPBACK = "0100007F"  # as /proc/net/tcp shows it

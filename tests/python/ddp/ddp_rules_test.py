@@ -15,15 +15,15 @@ import itertools
 import unittest
 
 import meshes  # noqa: F401
-from weightmesh.ddp import keys
-from weightmesh.ddp.access_patterns import AccessPatterns
-from weightmesh.ddp.agent_client import AgentClient
-from weightmesh.ddp.daemon_client import Op, Reply, Request
-from weightmesh.ddp.keys import Key
-from weightmesh.ddp.layout import Layout
-from weightmesh.ddp.matching import Header, find_mismatch
-from weightmesh.ddp.stragglers import Stragglers
-from weightmesh.ddp.votes import Edit, Vote, find_obstacle, find_obstacle_of_shards
+from weightmesh.ddp.base import keys
+from weightmesh.ddp.script.access_patterns import AccessPatterns
+from weightmesh.ddp.collectives.agent_client import AgentClient
+from weightmesh.ddp.base.daemon_client import Op, Reply, Request
+from weightmesh.ddp.base.keys import Key
+from weightmesh.ddp.base.layout import Layout
+from weightmesh.ddp.collectives.matching import Header, find_mismatch
+from weightmesh.ddp.agent.stragglers import Stragglers
+from weightmesh.ddp.averaging.votes import Edit, Vote, find_obstacle, find_obstacle_of_shards
 
 
 def obstacle_at(step, *votes):

@@ -16,9 +16,10 @@ import torch
 from ddp.ddp_jobs import PLAIN, DdpTest
 from ddp.plain_scripts import digest
 from launcher.launcher_test import python
-from weightmesh.ddp import known_callers, reports
-from weightmesh.ddp.call_site import CallSite, Frame
-from weightmesh.ddp.replica import Replica, RunConfig
+from weightmesh.ddp.collectives import known_callers
+from weightmesh.ddp.base import reports
+from weightmesh.ddp.base.call_site import CallSite, Frame
+from weightmesh.ddp.averaging.replica import Replica, RunConfig
 
 
 class Scripts(DdpTest):
@@ -177,7 +178,7 @@ class Reports(unittest.TestCase):
         for local_steps, length, lines in (40, 0, 1), (12, 0, 0), (40, 100, 0):
             config = RunConfig("run", founders=2, step_offset=0, length=length, is_joinable=False)
             replica = mock.Mock(steps=100, _first_step=0, local_steps=local_steps, config=config)
-            with mock.patch("weightmesh.ddp.replica.log") as log:
+            with mock.patch("weightmesh.ddp.averaging.replica.log") as log:
                 Replica.warn_of_rare_syncs(replica)
             self.assertEqual(log.call_count, lines)
 

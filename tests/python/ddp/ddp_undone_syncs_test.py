@@ -6,7 +6,7 @@ import unittest
 import meshes  # noqa: F401
 import torch
 from weightmesh._model.undone_syncs import UndoneSyncs, keep_machines_apart
-from weightmesh.ddp.weight_sample import WeightSampler
+from weightmesh.ddp.averaging.weight_sample import WeightSampler
 
 STEPS = 700
 

@@ -16,8 +16,9 @@ import torch
 from ddp.ddp_jobs import PLAIN, RESCUED, DdpTest
 from ddp.differential.installed import HAS_DISTRIBUTED_CHECKPOINT
 
-from weightmesh.ddp import backups, rescue_file
-from weightmesh.ddp.module_sync import Fingerprint
+from weightmesh.ddp.averaging import backups
+from weightmesh.ddp.files import rescue_file
+from weightmesh.ddp.collectives.module_sync import Fingerprint
 
 UNUSUAL = PLAIN.with_name("unusual_scripts.py")
 

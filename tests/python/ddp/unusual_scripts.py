@@ -430,14 +430,14 @@ def is_refused_late():
 
 def fails_to_average():
     """Disables averaging, so the comparison of checksums at the exit must fail the job."""
-    sys.modules["weightmesh.ddp.replica"].Replica.average = lambda replica: None
+    sys.modules["weightmesh.ddp.averaging.replica"].Replica.average = lambda replica: None
     return trained_counter()
 
 
 def dies_within_a_gather():
     """Rank 1 dies after the gather's first chunk. Rank 0's data must replace all of its data."""
     if RANK == 1:
-        sys.modules["weightmesh.ddp.reports"].Progress.show = lambda *unused: os._exit(9)
+        sys.modules["weightmesh.ddp.base.reports"].Progress.show = lambda *unused: os._exit(9)
     own = torch.full([3_000_000], float(RANK + 1))
     model = trained_counter()
     dist.all_gather(parts := [torch.zeros_like(own) for _ in range(SIZE)], own)

@@ -7,7 +7,7 @@ import os
 import unittest
 
 from dealing.fleets import HERE, FleetTest, Script
-from weightmesh.launcher import gpus
+from weightmesh.launcher.host import gpus
 
 
 @unittest.skipIf(

@@ -17,7 +17,7 @@ import numpy
 
 from meshes import SECONDS_MAX, MeshTest, Scheduler, in_threads
 
-from weightmesh import _folder
+from weightmesh._base import folder as _folder
 
 
 def model(value):

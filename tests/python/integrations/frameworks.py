@@ -20,7 +20,7 @@ from meshes import PATIENT, SECONDS_MAX, on_each_wait
 
 from weightmesh import Mesh
 from weightmesh._native.replica import Request
-from weightmesh._model_version import ModelVersion
+from weightmesh._base.model_version import ModelVersion
 
 torch.set_num_threads(1)
 FORK = multiprocessing.get_context("fork")

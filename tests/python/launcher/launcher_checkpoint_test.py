@@ -10,7 +10,7 @@ import unittest
 
 from launcher.launcher_test import FIRST, TOKEN, LauncherTest, python
 
-from weightmesh.launcher.children import GRACE_SECONDS, is_grace_over
+from weightmesh._base.children import GRACE_SECONDS, is_grace_over
 
 ENDLESS = """
 import numpy, weightmesh

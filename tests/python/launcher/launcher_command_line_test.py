@@ -22,11 +22,11 @@ from launcher.jobs import TRAINER, JobTest
 from launcher.launcher_test import TELLS_ENVIRONMENT, TOKEN, python
 from machine import needs
 
-from weightmesh.launcher import command_line
-from weightmesh.launcher.environments import trainer_environments
-from weightmesh.launcher.repeats import RepeatFilter
-from weightmesh.launcher.request import make_request
-from weightmesh.launcher.slurm import SlurmTask
+from weightmesh.launcher.arguments import command_line
+from weightmesh.launcher.host.environments import trainer_environments
+from weightmesh.launcher.node.repeats import RepeatFilter
+from weightmesh.launcher.arguments.request import make_request
+from weightmesh.launcher.host.slurm import SlurmTask
 
 
 def request(line, **environment):

@@ -15,10 +15,10 @@ from launcher.launcher_test import TOKEN
 from launcher.launches import eventually
 from machine import needs
 
-from weightmesh.launcher.addresses import Address
-from weightmesh.launcher.job_token import Token
+from weightmesh.launcher.host.addresses import Address
+from weightmesh.launcher.arguments.job_token import Token
 from weightmesh.launcher.join_files import JoinFiles, JoinTarget
-from weightmesh.launcher.slurm import SlurmTask
+from weightmesh.launcher.host.slurm import SlurmTask
 
 RUN_ID = Token(TOKEN, "the test").run_id()
 MISSED = "this machine has missed its end"

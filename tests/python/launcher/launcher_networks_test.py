@@ -17,8 +17,8 @@ from launcher.launcher_test import TOKEN, LauncherTest
 from launcher.launches import TRAINER, Launch, eventually
 from machine import needs
 
-from weightmesh.launcher import proxy
-from weightmesh.launcher.addresses import parse_address
+from weightmesh.launcher.host import proxy
+from weightmesh.launcher.host.addresses import parse_address
 
 sys.path.insert(0, str(CHECKOUT / "client/python/examples"))
 
@@ -138,7 +138,7 @@ class Moves(NetworkTest):
 
     def test_which_address_follows_a_lost_one(self):
         code = (
-            "import subprocess, sys; from weightmesh.launcher.addresses import OwnHost\n"
+            "import subprocess, sys; from weightmesh.launcher.host.addresses import OwnHost\n"
             "hosts = [OwnHost(*each) for each in eval(sys.argv[1])]\n"
             "for line in sys.argv[2:]:\n"
             "    subprocess.run(['ip', *line.split()], check=True)\n"

@@ -17,9 +17,9 @@ from launcher.launches import eventually
 from launcher.terminal import Terminal, screen_of
 
 from weightmesh.launcher import file_collisions
-from weightmesh.launcher.lines import LINE_BYTES_MAX, Lines
-from weightmesh.launcher.reporter import describe_progress
-from weightmesh.launcher.progress import describe_losses
+from weightmesh.launcher.trainers.lines import LINE_BYTES_MAX, Lines
+from weightmesh.launcher.trainers.reporter import describe_progress
+from weightmesh.launcher.trainers.progress import describe_losses
 
 NO_MESH = "It must create a weightmesh.Mesh"
 # A prefix for scripts that take turns. after(name) waits for the file that done(name) creates.

@@ -11,11 +11,12 @@ import unittest
 from unittest import mock
 
 from daemons import BUILD
-from weightmesh.launcher import command_line, node
-from weightmesh.launcher.addresses import try_port
-from weightmesh.launcher.job_link import JobLink
-from weightmesh.launcher.ports import Hosts
-from weightmesh.launcher.request import make_request
+from weightmesh.launcher.arguments import command_line
+from weightmesh.launcher.node import node
+from weightmesh.launcher.host.addresses import try_port
+from weightmesh.launcher.node.job_link import JobLink
+from weightmesh.launcher.node.ports import Hosts
+from weightmesh.launcher.arguments.request import make_request
 
 WEIGHTMESHD = BUILD / "bin/weightmeshd"
 HOST = "127.0.74.75"  # on 127.0.0.1, tests that run meanwhile might take the ports

@@ -34,9 +34,10 @@ from launcher.launches import (
 )
 
 import weightmesh
-from weightmesh import _names
-from weightmesh.launcher import command_line, trainers
-from weightmesh.launcher.request import make_request
+from weightmesh._base import names as _names
+from weightmesh.launcher.arguments import command_line
+from weightmesh.launcher.trainers import trainers
+from weightmesh.launcher.arguments.request import make_request
 
 TOKEN = "5a" * 32
 FIRST = "--replicas=2", "--address=127.0.0.1", "--port=0"

@@ -20,8 +20,8 @@ import gpus
 from meshes import MeshTest, in_threads
 
 from weightmesh._model import devices, pieces
-from weightmesh._outer_optimizer import OuterOptimizer
-from weightmesh._state.values import Simplifier
+from weightmesh._mesh.outer_optimizer import OuterOptimizer
+from weightmesh._values.values import Simplifier
 
 STREAMS = {"local_steps": 4, "local_steps_from": 0, "fragments": 4, "wire": "mod8"}
 

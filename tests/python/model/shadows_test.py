@@ -14,7 +14,7 @@ import torch
 
 from meshes import MeshTest, in_threads
 
-from weightmesh._model.shadows import Shadows
+from weightmesh._model.optimizers.shadows import Shadows
 
 
 def network():

@@ -27,7 +27,7 @@ from torch.distributed.fsdp import fully_shard
 from integrations.frameworks import FrameworkTest
 
 from weightmesh._native.library import CUDA
-from weightmesh._state.values import local_part
+from weightmesh._values.values import local_part
 from weightmesh.integrations.lightning import MeshCallback as LightningCallback
 from weightmesh.integrations.transformers import MeshCallback as TransformersCallback
 

@@ -21,7 +21,7 @@ from ranks.groups import GroupsTest
 from ranks.shards_test import shard
 from training.streaming_torch_test import whole
 
-from weightmesh._checkpoint.format import read_checkpoint
+from weightmesh._storage.format import read_checkpoint
 
 AUTO = {"local_steps": "auto", "start_step": 0}
 

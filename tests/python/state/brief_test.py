@@ -26,9 +26,9 @@ from ranks.shards_test import shard
 
 from weightmesh._native.transfer import Parts, Transfer
 from weightmesh._state import brief
-from weightmesh._state.packing import STATE, Packed
+from weightmesh._values.packing import STATE, Packed
 from weightmesh._state.parts import State
-from weightmesh._state.values import local_part
+from weightmesh._values.values import local_part
 
 AUTO = {"local_steps": "auto", "start_step": 0}
 MOMENTS = "exp_avg", "exp_avg_sq", "max_exp_avg_sq"

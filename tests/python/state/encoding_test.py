@@ -20,7 +20,7 @@ from checkpoint.checkpoint_samples import assert_same, state_without_torch
 from meshes import MeshTest
 from model.pitfalls_test import Holder
 
-from weightmesh._state.encoding import decode, encode
+from weightmesh._values.encoding import decode, encode
 
 torch.set_num_threads(1)
 

@@ -23,7 +23,7 @@ from weightmesh._native.transfer import (
     Transfer,
     TransferError,
 )
-from weightmesh._state.packing import STATE, Packed
+from weightmesh._values.packing import STATE, Packed
 
 
 class TransferTest(MeshTest):

@@ -158,7 +158,7 @@ class Counting(MeshTest):
     def test_a_joiner_begins_in_the_middle_of_a_long_round(self):
         # A join beside a replica that stands still ends only after two deadlines.
         options = dict(local_steps=10, local_steps_from=0, round_deadline_ms=300)
-        with mock.patch("weightmesh._training._SHARE_SECONDS", 0):
+        with mock.patch("weightmesh._mesh.training._SHARE_SECONDS", 0):
             first = Trainer(self, "first", **options)
             first.take(13)
             late = Trainer(self, "late", **options)

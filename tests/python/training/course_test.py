@@ -48,7 +48,7 @@ class CourseTest(MeshTest):
 class Calls(CourseTest):
     def test_a_step_is_one_call_into_the_library(self) -> None:
         """The clock stands still, so the state that is kept for joiners is not renewed."""
-        self.enterContext(mock.patch("weightmesh._training.monotonic", return_value=1))
+        self.enterContext(mock.patch("weightmesh._mesh.training.monotonic", return_value=1))
         streams = {"local_steps": 4, "fragments": 2, "local_steps_from": 0}
         for k, options in enumerate(({}, {"mode": "overlap"}, streams)):
             with self.subTest(options), self.mesh(model(), "a", run_id=f"r{k}", **options) as mesh:

@@ -18,7 +18,7 @@ import torch
 
 from meshes import MeshTest, in_threads
 
-from weightmesh._checkpoint.cancellation import Cancellation
+from weightmesh._storage.cancellation import Cancellation
 from weightmesh._checkpoint.saver import SaveReason
 
 AUTO = {"local_steps": "auto", "start_step": 0}

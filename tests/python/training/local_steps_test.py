@@ -8,7 +8,7 @@ import numpy
 from meshes import MeshTest, in_threads
 
 from weightmesh._model.arrays import ArrayWeights
-from weightmesh._outer_optimizer import OuterOptimizer
+from weightmesh._mesh.outer_optimizer import OuterOptimizer
 
 SHAPE = (40, 16)
 

@@ -25,7 +25,7 @@ class WithoutStep(MeshTest):
         An iteration takes one fake second.
         """
         model, seconds = torch.nn.Linear(2, 2), itertools.count()
-        self.enterContext(mock.patch("weightmesh._loops.monotonic", lambda: next(seconds)))
+        self.enterContext(mock.patch("weightmesh._mesh.loops.monotonic", lambda: next(seconds)))
         with self.mesh(model, "r", start_step=0) as mesh:
             for iteration, _ in zip(range(1, iterations + 1), mesh.until(300)):
                 if trains:

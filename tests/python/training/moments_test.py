@@ -6,7 +6,7 @@ import numpy
 import torch
 from meshes import MeshTest
 
-from weightmesh._model.moments import Moments
+from weightmesh._model.optimizers.moments import Moments
 
 PLAIN = {"local_steps": "auto", "start_step": 0, "outer_rate": 1, "outer_momentum": 0}
 # DDP divides the mean of the gradients 1 and -0.1 by the root of their mean square.

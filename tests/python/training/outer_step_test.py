@@ -19,7 +19,7 @@ import numpy
 
 from daemons import CHECKOUT
 from meshes import MeshTest
-from weightmesh._native import outer
+from weightmesh._mesh import outer_kernels as outer
 
 SIZE = 1200
 BLOCKING = {"local_steps": 12, "local_steps_from": 0}

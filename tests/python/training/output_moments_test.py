@@ -7,7 +7,7 @@ import torch
 from meshes import MeshTest
 from torch import nn
 
-from weightmesh._model.output_moments import OutputMoments
+from weightmesh._model.optimizers.output_moments import OutputMoments
 from weightmesh._model.tables import find_output_layers
 
 TOKENS, WIDTH = 300, 16

@@ -103,7 +103,7 @@ class Joining(MeshTest):
 
     def test_the_state_is_not_sent_at_every_step(self):
         with self.mesh(models(1)[0], "r") as mesh, mock.patch.object(Replica, "share") as share:
-            with mock.patch("weightmesh._training.monotonic", lambda: mesh.steps / 100):
+            with mock.patch("weightmesh._mesh.training.monotonic", lambda: mesh.steps / 100):
                 for _ in range(220):
                     mesh.step()
         self.assertEqual(share.call_count, 2 + 4)

@@ -16,7 +16,7 @@ import torch
 from meshes import MeshTest, in_threads
 from torch import nn
 
-from weightmesh import _regime
+from weightmesh._base import regime as _regime
 from weightmesh._native.replica import Replica
 
 ADAPTIVE, PRETRAINING, FINE_TUNING = _regime.NUMBERS

@@ -14,10 +14,10 @@ import threading
 import time
 from typing import Callable
 
-from .entries import Header
-from .lease import Lease
-from .locations import Location, resolved
-from .url import Url
+from .._storage.entries import Header
+from .._storage.lease import Lease
+from .._storage.locations import Location, resolved
+from .._storage.url import Url
 
 # How long the constructor waits for the first result on a disk. A disk answers at once unless it
 # hangs, so the write can usually begin in the step in which it is due.

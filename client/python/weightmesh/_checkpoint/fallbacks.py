@@ -18,10 +18,10 @@ from pathlib import Path
 from typing import Callable, Optional
 
 from .._native.resume import Holding
-from .draft import remove_committed
-from .entries import Header
+from .._storage.draft import remove_committed
+from .._storage.entries import Header
+from .._storage.locations import Location, beside, local_locations
 from .founders import choose, report_of
-from .locations import Location, beside, local_locations
 
 # Reads the header of a checkpoint. It returns None if there is no readable one.
 FindHeader = Callable[[Location], Optional[Header]]

@@ -24,9 +24,9 @@ from __future__ import annotations
 import time
 from typing import Any, Callable, NamedTuple, Sequence
 
-from .._job import number_of
+from .._base.job import number_of
 from .._native.resume import Choice, Holder, Holding, Verdict, choose_start, count_steps
-from .entries import Header
+from .._storage.entries import Header
 
 START_OVER = '`weightmesh run --start-over` or Mesh(start_over="a new name")'
 _LINES_MAX = 12  # of the list of files in an error message

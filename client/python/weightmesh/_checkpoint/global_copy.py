@@ -13,9 +13,9 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING, Any, Callable, Hashable, Iterable
 
+from .._base.types import Array
 from .._model.weights import Stretch
-from .._state.values import address_of, is_array, local_part
-from .._types import Array
+from .._values.values import address_of, is_array, local_part
 
 if TYPE_CHECKING:
     import torch

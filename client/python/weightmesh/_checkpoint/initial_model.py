@@ -21,12 +21,12 @@ from .._model.entries import added_names, buffers_of, members, memory_of
 from .._model.protocol import ModelWeights
 from .._model.sharded_module import sharded_parts
 from .._model.unmixed import list_names
-from .._state.objects import CodeRestorer, Split
-from .._state.packing import checksum
-from .._state.values import tensors_in
-from .contents import has_own_loader, whole_checksum
-from .entries import MODEL
-from .module import find_unreadable
+from .._storage.contents import has_own_loader, whole_checksum
+from .._storage.entries import MODEL
+from .._storage.module import find_unreadable
+from .._values.objects import CodeRestorer, Split
+from .._values.packing import checksum
+from .._values.values import tensors_in
 
 if TYPE_CHECKING:
     import torch

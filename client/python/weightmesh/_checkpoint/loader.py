@@ -22,22 +22,22 @@ import os
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from .._folder import FolderLock
-from .._job import Job
+from .._base.folder import FolderLock
+from .._base.job import Job
+from .._base.model_version import ModelVersion, VersionTracker
 from .._model.protocol import ModelWeights
-from .._model_version import ModelVersion, VersionTracker
 from .._native.resume import Holding
 from .._state.parts import State
-from .._state.values import is_tensor
-from .entries import Checkpoint, FatalCheckpoint, Header, UnfitCheckpoint
+from .._storage.entries import Checkpoint, FatalCheckpoint, Header, UnfitCheckpoint
+from .._storage.format import find_header, header_reader, read_checkpoint, reading
+from .._storage.lease import UrlLock
+from .._storage.locations import Location, locate, resolved
+from .._storage.url import Url
+from .._values.values import is_tensor
 from .fallbacks import find_best
-from .format import find_header, header_reader, read_checkpoint, reading
 from .founders import Report, report_of
-from .lease import UrlLock
-from .locations import Location, locate, resolved
 from .overwrite_guard import OverwriteGuard
 from .resume_options import ResumeOptions
-from .url import Url
 
 if TYPE_CHECKING:
     import torch

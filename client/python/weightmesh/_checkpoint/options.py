@@ -12,12 +12,12 @@ import secrets
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from .cancellation import Cancellation
+from .._storage.cancellation import Cancellation
+from .._storage.files import new_draft
+from .._storage.format import URL_ADVICE, refuse_shards_at_url
+from .._storage.locations import Location, locate, resolved
+from .._storage.url import Url
 from .fallbacks import local_copies
-from .files import new_draft
-from .format import URL_ADVICE, refuse_shards_at_url
-from .locations import Location, locate, resolved
-from .url import Url
 
 # The default of `checkpoint_every`. It bounds the training that is lost if all machines fail, while
 # a shorter interval costs more snapshots and upload traffic.

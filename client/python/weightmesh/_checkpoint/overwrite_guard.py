@@ -20,13 +20,13 @@ import os
 from pathlib import Path
 from typing import Any, Callable, Iterator, cast
 
-from .._trainer_events import publish_moved_checkpoint
-from .._model_version import VersionTracker
-from .draft import writer_lock
-from .entries import Header, UnfitCheckpoint
-from .lease import Lease
-from .locations import Location, beside, full_name
-from .url import StoreError, Url
+from .._base.model_version import VersionTracker
+from .._base.trainer_events import publish_moved_checkpoint
+from .._storage.draft import writer_lock
+from .._storage.entries import Header, UnfitCheckpoint
+from .._storage.lease import Lease
+from .._storage.locations import Location, beside, full_name
+from .._storage.url import StoreError, Url
 
 _log = logging.getLogger("weightmesh")
 

@@ -10,8 +10,8 @@ import logging
 import os
 from typing import NamedTuple, Sequence
 
-from .._job import START_OVER_VARIABLE
-from .locations import Location, LocationLike
+from .._base.job import START_OVER_VARIABLE
+from .._storage.locations import Location, LocationLike
 
 _log = logging.getLogger("weightmesh")
 

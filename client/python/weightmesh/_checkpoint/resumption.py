@@ -32,15 +32,15 @@ import os
 import secrets
 from typing import TYPE_CHECKING, Any
 
-from .._job import FIRST_VARIABLE, Job, number_of
+from .._base.job import FIRST_VARIABLE, Job, number_of
+from .._base.model_version import ModelVersion, VersionTracker
 from .._model.protocol import ModelWeights
-from .._model_version import ModelVersion, VersionTracker
 from .._native.course import STEP_MAX
 from .._native.resume import Choice, Holder, Holding, Verdict, count_steps
 from .._native.transfer import TransferError
 from .._state.handover import read_blob
 from .._state.parts import State
-from .entries import UnfitCheckpoint
+from .._storage.entries import UnfitCheckpoint
 from .founders import Report, choose, describe_refusal, discounted_step, gather
 from .loader import UNUSABLE_STEP, Loader, Start
 from .overwrite_guard import OverwriteGuard

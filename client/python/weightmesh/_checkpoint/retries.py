@@ -18,11 +18,11 @@ from pathlib import Path
 from typing import Callable
 
 from .._ranks.ranks import Ranks
-from .cancellation import Cancellation, Cancelled
-from .entries import Saved
-from .format import explaining_write_errors
-from .locations import Location, local_locations
-from .url import StoreError, Url
+from .._storage.cancellation import Cancellation, Cancelled
+from .._storage.entries import Saved
+from .._storage.format import explaining_write_errors
+from .._storage.locations import Location, local_locations
+from .._storage.url import StoreError, Url
 
 _log = logging.getLogger("weightmesh")
 

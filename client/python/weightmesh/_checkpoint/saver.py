@@ -41,27 +41,27 @@ import functools
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Callable, NamedTuple, Protocol
 
+from .._base.model_version import ModelVersion, VersionTracker
 from .._model.protocol import ModelWeights
-from .._model_version import ModelVersion, VersionTracker
 from .._ranks.ranks import Ranks
 from .._state.parts import State
-from .cancellation import Cancellation
-from .capture import Capture
-from .election import Election
-from .entries import Checkpoint, Header, ReplacePolicy, Saved, Write
-from .format import (
+from .._storage.cancellation import Cancellation
+from .._storage.capture import Capture
+from .._storage.entries import Checkpoint, Header, ReplacePolicy, Saved, Write
+from .._storage.format import (
     explaining_write_errors,
     find_header,
     header_reader,
     prepare_checkpoint,
     stored_version,
 )
-from .lease import Lease
-from .locations import Location, LocationLike, locate, resolved
+from .._storage.lease import Lease
+from .._storage.locations import Location, LocationLike, locate, resolved
+from .._storage.url import Url
+from .election import Election
 from .misnamed_files import MisnamedFileWarning
 from .overwrite_guard import OverwriteGuard
 from .retries import Retries, try_twice
-from .url import Url
 from .write_policy import PreparedModel, WritePolicy
 
 if TYPE_CHECKING:

@@ -15,12 +15,12 @@ from __future__ import annotations
 import logging
 from typing import Callable, NamedTuple
 
-from .._trainer_events import publish_save
+from .._base.model_version import ModelVersion, VersionTracker
+from .._base.trainer_events import publish_save
 from .._ranks.ranks import Ranks
-from .._model_version import ModelVersion, VersionTracker
-from .entries import Header, Saved
-from .lease import Lease
-from .locations import Location, beside, full_name
+from .._storage.entries import Header, Saved
+from .._storage.lease import Lease
+from .._storage.locations import Location, beside, full_name
 from .fallbacks import FindHeader, quantized_location, remove_local_copies
 
 _log = logging.getLogger("weightmesh")

@@ -4,6 +4,5 @@ A trainer saves periodically, when an operator runs `weightmesh checkpoint` or `
 and on SIGTERM, SIGUSR1 or Ctrl-C. All of that happens between two steps, so signals are deferred
 until the checkpoint is written.
 
-Start with controller.py. `_checkpoint` has the file formats and the storage.
-
+Start with controller.py. `_checkpoint` assembles what is saved.
 """

@@ -28,18 +28,18 @@ import logging
 import time
 from typing import NoReturn
 
-from .._checkpoint.capture import NoRoom
+from .._base.model_version import ModelVersion
+from .._base.trainer_events import publish_save
+from .._base.types import Model
 from .._checkpoint.election import Election
-from .._checkpoint.entries import Header, Saved
-from .._checkpoint.lease import Lease
-from .._checkpoint.locations import full_name
 from .._checkpoint.options import CheckpointOptions
 from .._checkpoint.saver import Saver, SaveReason
 from .._model.protocol import ModelWeights
-from .._model_version import ModelVersion
 from .._native.saving import SavePlan, Sequel, WriteKind
-from .._trainer_events import publish_save
-from .._types import Model
+from .._storage.capture import NoRoom
+from .._storage.entries import Header, Saved
+from .._storage.lease import Lease
+from .._storage.locations import full_name
 from .controller import Controller
 from .writes import Save
 

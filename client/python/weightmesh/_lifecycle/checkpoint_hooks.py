@@ -10,7 +10,7 @@ from __future__ import annotations
 import contextlib
 from typing import ContextManager, Iterator
 
-from .._checkpoint.locations import LocationLike
+from .._storage.locations import LocationLike
 
 
 class CheckpointHooks:

@@ -30,12 +30,12 @@ import threading
 import weakref
 from typing import Callable, Iterator
 
-from .._checkpoint.locations import Location, LocationLike, locate, resolved
+from .._base.model_version import ModelVersion
 from .._checkpoint.options import CheckpointOptions
 from .._checkpoint.saver import Progress, Saver
 from .._model.protocol import ModelWeights
-from .._model_version import ModelVersion
 from .._native.saving import Boundary, SavePlan, Sequel
+from .._storage.locations import Location, LocationLike, locate, resolved
 from .checkpoint_file import CheckpointFile
 from .checkpoint_hooks import CheckpointHooks
 from .controller import Controller, Interval

@@ -31,9 +31,9 @@ import math
 import signal
 from typing import Callable, NamedTuple, NoReturn
 
+from .._base.messages import JOB_IS_OVER
 from .._native.saving import Boundary, Events, SavePlan, Sequel, WriteKind, WriteState, plan_save
 from .._ranks.ranks import Ranks
-from ..launcher.messages import JOB_IS_OVER
 from .signals import force_exit_code, is_main_thread, signals
 from .writes import Operator, Save, Writes
 

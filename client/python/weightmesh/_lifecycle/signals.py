@@ -30,7 +30,7 @@ from types import FrameType
 from typing import Callable, NoReturn, Optional, Protocol, Sequence, Union
 
 # CHECKPOINT_MARK is the name of a memory file, which the launcher looks for in /proc.
-from ..launcher.children import CHECKPOINT_MARK
+from .._base.children import CHECKPOINT_MARK
 from .interrupt import Interrupt, is_in_critical_section
 
 ENDING = signal.SIGTERM, signal.SIGHUP, signal.SIGINT

@@ -16,10 +16,10 @@ import threading
 from time import monotonic, perf_counter
 from typing import Callable, Optional, Protocol
 
-from .._checkpoint.cancellation import Cancellation
-from .._checkpoint.entries import Saved
+from .._base.secrets import without_url_secrets
 from .._native.replica import Request
-from .._secrets import without_url_secrets
+from .._storage.cancellation import Cancellation
+from .._storage.entries import Saved
 from .signals import is_main_thread
 
 _log = logging.getLogger("weightmesh")

@@ -17,10 +17,10 @@ from typing import Any, Iterator, Mapping
 
 import torch
 
-from .._state.encoding import is_plain_tensor
-from .._state.extra_state import EXTRA
-from .._state.packing import checksum
-from .._state.values import local_part
+from .._values.encoding import is_plain_tensor
+from .._values.extra_state import EXTRA
+from .._values.packing import checksum
+from .._values.values import local_part
 from .unmixed import list_names
 
 

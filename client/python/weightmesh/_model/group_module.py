@@ -14,7 +14,7 @@ from typing import Any, Callable, Sequence
 import torch
 
 from .._ranks.process_group import ProcessGroupRanks
-from .._state.objects import CodeRestorer, Split
+from .._values.objects import CodeRestorer, Split
 from .entries import assign
 from .layout import permuted, views_of
 from .module import ModuleWeights

@@ -10,23 +10,23 @@ from typing import Mapping
 import torch
 
 from .._native import library as _library
-from .._state.values import local_part
+from .._values.values import local_part
 from .copies import Copies, check_types
 from .devices import HOST, choose_device, wait_for
 from .layout import memory_order
 from .load_tracker import LoadTracker
 from .mapped import move_mapped
-from .moments import Moments
-from .optimizers import Optimizers
-from .output_moments import OutputMoments
-from .unsynced_changes import UnsyncedChanges
+from .optimizers.moments import Moments
+from .optimizers.optimizers import Optimizers
+from .optimizers.output_moments import OutputMoments
+from .optimizers.shadows import Shadows
+from .optimizers.update_tracker import UpdateTracker
 from .samples import Samples
-from .shadows import Shadows
 from .tables import find_output_layers, find_tables
 from .trees import CONTAINERS, children
 from .undoing import Undoing
 from .unmixed import list_names, matches, read_values, warn_of_bytes, write_values
-from .update_tracker import UpdateTracker
+from .unsynced_changes import UnsyncedChanges
 from .weights import Tensor, Weights
 
 _log = logging.getLogger("weightmesh")

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, ContextManager, Protocol
 
 if TYPE_CHECKING:
     from .._ranks.ranks import Ranks
-    from .optimizers import Optimizers
+    from .optimizers.optimizers import Optimizers
 
 
 class ModelWeights(Protocol):

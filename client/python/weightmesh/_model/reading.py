@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, Sequence
 
-from .._state.values import is_tensor
+from .._values.values import is_tensor
 from .arrays import ArrayWeights
 from .trees import CONTAINERS, flatten
 from .weights import Weights

@@ -10,7 +10,7 @@ from __future__ import annotations
 import itertools
 from typing import Any, Container, Hashable, Sequence
 
-from .._types import Array
+from .._base.types import Array
 
 # Taken from the middle of each tensor. An update or a load changes nearly all elements, so a few
 # are enough.

@@ -4,7 +4,7 @@ from __future__ import annotations
 import torch.distributed as dist
 
 from .._ranks.process_group import ProcessGroupRanks
-from .._state.values import local_part
+from .._values.values import local_part
 from .layout import memory_order
 from .module import ModuleWeights
 

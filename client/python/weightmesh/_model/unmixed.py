@@ -22,10 +22,10 @@ from typing import Any, Callable, Container, Iterable, Mapping, Sequence
 
 import torch
 
-from .._state.encoding import encode, is_plain_tensor
-from .._state.extra_state import EXTRA, holds_bytes, may_replace
-from .._state.objects import CodeRestorer
-from .._state.values import local_part
+from .._values.encoding import encode, is_plain_tensor
+from .._values.extra_state import EXTRA, holds_bytes, may_replace
+from .._values.objects import CodeRestorer
+from .._values.values import local_part
 
 _log = logging.getLogger("weightmesh")
 

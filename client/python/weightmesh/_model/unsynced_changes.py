@@ -16,10 +16,10 @@ from typing import Any, Iterable, Mapping
 
 import torch
 
-from .._advice import ABOUT_MESH_CALLS
-from .._state.encoding import is_plain_tensor
-from .._state.packing import fingerprint
-from .._state.values import local_part
+from .._base.advice import ABOUT_MESH_CALLS
+from .._values.encoding import is_plain_tensor
+from .._values.packing import fingerprint
+from .._values.values import local_part
 from .unmixed import list_names
 
 _log = logging.getLogger("weightmesh")

@@ -59,7 +59,7 @@ class Mark(enum.IntEnum):
     Every replica keeps the largest value that it has seen. The first three marks are the library's.
     """
 
-    RATE_HIGH = 3  # the highest learning rate among the replicas, as _lr_monitor.py encodes it
+    RATE_HIGH = 3  # the highest learning rate among the replicas, as _mesh/lr_monitor.py encodes it
     RATE_LOW = 4  # the lowest
     STOP = 5  # 1: a replica has asked all to stop
 

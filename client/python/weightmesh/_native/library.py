@@ -18,7 +18,7 @@ import pathlib
 from ctypes import POINTER, c_char_p, c_double, c_int, c_size_t, c_uint32, c_uint64, c_void_p
 from typing import Any
 
-from .._version import VERSION
+from .._base.version import VERSION
 
 # The callbacks in Options.
 PROGRESS = ctypes.CFUNCTYPE(c_int, c_char_p, c_void_p)  # once a second during a wait

@@ -4,7 +4,7 @@ It is for what is never averaged, such as an optimizer's state for a machine tha
 of each *replica*, a copy of the model, consists of numbered *parts*, each a sequence of bytes. One
 replica is the *winner*, and the others receive those of its parts that differ from their own. The C
 library streams the bytes through callbacks, so no second copy of the state is needed.
-_state/packing.py turns tensors into parts.
+_values/packing.py turns tensors into parts.
 
 The caller makes a Parts and a Transfer, and calls `run`. For a join the library owns the struct,
 and the caller only calls `describe`. The library then reads our parts, asks `wants` for each part

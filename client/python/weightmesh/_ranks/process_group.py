@@ -43,7 +43,7 @@ _gloo_groups: weakref.WeakKeyDictionary[Any, Any] = weakref.WeakKeyDictionary()
 
 _thread = threading.local()  # `is_mute` is set within `only_first_logs`
 # Implements `only_first_logs`. This filter must come first, or the filter that removes duplicates
-# (_once.py) would count a muted line as printed.
+# (_base/once.py) would count a muted line as printed.
 logging.getLogger("weightmesh").filters.insert(0, lambda _: not getattr(_thread, "is_mute", False))
 
 

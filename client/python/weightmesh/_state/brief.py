@@ -19,8 +19,8 @@ from typing import TYPE_CHECKING, Any, Callable, Container, Hashable, Iterator
 
 import torch
 
-from .encoding import decode, encode, is_plain_tensor
-from .values import local_part, torch_dtype
+from .._values.encoding import decode, encode, is_plain_tensor
+from .._values.values import local_part, torch_dtype
 
 if TYPE_CHECKING:
     from torch.distributed.device_mesh import DeviceMesh

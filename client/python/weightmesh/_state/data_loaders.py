@@ -25,8 +25,8 @@ import reprlib
 import weakref
 from typing import Mapping, Protocol
 
+from .._base.types import StateKey, Stateful
 from .._ranks.ranks import Ranks
-from .._types import StateKey, Stateful
 
 _log = logging.getLogger("weightmesh")
 

@@ -28,7 +28,7 @@ import logging
 import warnings
 from typing import Any, Collection, Mapping, NamedTuple
 
-from .._types import StateKey
+from .._base.types import StateKey
 from .schedules import Schedule, copy_containers, get_rates, set_rates, unwrap
 
 _log = logging.getLogger("weightmesh")

@@ -29,13 +29,13 @@ import logging
 import struct
 from typing import Any, NamedTuple
 
-from .._job import Job
+from .._base.job import Job
+from .._base.model_version import VersionTracker
 from .._model.weights import Weights
-from .._model_version import VersionTracker
 from .._native import library as _library
 from .._native.retry import RetryReason, Tries
 from .._native.transfer import InvalidTransfer, Transfer, TransferError, UnfitReplicas
-from .packing import STATE, Packed
+from .._values.packing import STATE, Packed
 from .parts import State
 from .pretrained import SIGNAL_STEP, TAKEN, Pretrained
 

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from typing import Any, Iterator, Mapping
 
-from .._types import StateKey
+from .._base.types import StateKey
 from .hyperparameters import Hyperparameters, is_close, step_count
 
 # Settings that training never changes, so that their saved values equal the old initial ones.

@@ -10,10 +10,10 @@ import math
 import warnings
 from typing import TYPE_CHECKING, Any, Mapping, NamedTuple
 
-from .._types import StateKey
-from .objects import CodeRestorer, Split
+from .._base.types import StateKey
+from .._values.objects import CodeRestorer, Split
+from .._values.values import is_tensor
 from .schedules import copy_containers, get_rates
-from .values import is_tensor
 
 if TYPE_CHECKING:
     import torch

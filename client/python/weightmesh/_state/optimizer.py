@@ -21,8 +21,8 @@ import contextlib
 import sys
 from typing import TYPE_CHECKING, Any, Iterator, Mapping
 
-from .encoding import is_plain_tensor
-from .values import is_array, is_tensor, local_part, tensors_in
+from .._values.encoding import is_plain_tensor
+from .._values.values import is_array, is_tensor, local_part, tensors_in
 
 if TYPE_CHECKING:
     import torch

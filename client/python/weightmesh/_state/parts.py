@@ -29,15 +29,15 @@ import sys
 from typing import TYPE_CHECKING, Any, Callable, Container, Iterable, Iterator, Mapping
 
 from .._native import library as _library
-from .encoding import NeedsTransfer, decode, encode
-from .epochs import EpochSchedules
-from .extra_state import keep_own
-from .objects import CodeRestorer, Split
-from .optimizer import is_optimizer, keeping_tensors, load_optimizer, note_types
+from .._values.encoding import NeedsTransfer, decode, encode
+from .._values.extra_state import keep_own
+from .._values.objects import CodeRestorer, Split
+from .._values.values import Simplifier, unfit
 from .data_loaders import DataLoaders
+from .epochs import EpochSchedules
+from .optimizer import is_optimizer, keeping_tensors, load_optimizer, note_types
 from .schedules import Schedule, get_rates, set_rates, unwrap
 from .settings import Settings
-from .values import Simplifier, unfit
 
 if TYPE_CHECKING:
     from .brief import Shortener
@@ -389,6 +389,6 @@ def _is_readable(state) -> bool:
     """Whether torch.load could read the state back without running code."""
     if "torch" not in sys.modules:
         return True
-    from .._checkpoint.module import find_unreadable
+    from .._storage.module import find_unreadable
 
     return not find_unreadable({"state": state})

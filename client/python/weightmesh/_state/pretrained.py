@@ -16,7 +16,7 @@ from __future__ import annotations
 from typing import Any
 
 from .._model.protocol import ModelWeights
-from .packing import checksum
+from .._values.packing import checksum
 
 SIGNAL_STEP = 1  # the lowest step above 0, so that any real step wins
 TAKEN = "taken"  # the key for the winner's optimizer count in that transfer

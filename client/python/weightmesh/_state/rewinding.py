@@ -10,7 +10,7 @@ from __future__ import annotations
 import warnings
 from typing import Callable
 
-from .._types import Scheduler
+from .._base.types import Scheduler
 
 # A rewind takes a new snapshot this many steps before its target. Later rewinds are then cheap, but
 # cannot go back further than that.

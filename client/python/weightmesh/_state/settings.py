@@ -16,11 +16,11 @@ import logging
 import weakref
 from typing import TYPE_CHECKING, Any, Mapping, TypedDict
 
-from .._types import StateKey
+from .._base.types import StateKey
+from .._values.values import tensors_in
 from .hyperparameter_merge import find_edits, guess_old_initial, merge
 from .hyperparameters import Hyperparameters, ScheduledOptimizer, has_new_function, step_count
 from .schedules import unwrap
-from .values import tensors_in
 
 if TYPE_CHECKING:
     import torch

@@ -18,13 +18,15 @@ import socket
 import time
 from pathlib import Path
 
-from .._secrets import without_url_secrets
-from ..launcher import addresses, invitation, ports
-from ..launcher.addresses import Address
-from ..launcher.folder import PrivateFolder
-from ..launcher.job_token import Token
-from ..launcher.messages import say
-from ..launcher.request import Request
+from .._base.messages import say
+from .._base.secrets import without_url_secrets
+from ..launcher import invitation
+from ..launcher.arguments.job_token import Token
+from ..launcher.arguments.request import Request
+from ..launcher.host import addresses
+from ..launcher.host.addresses import Address
+from ..launcher.host.folder import PrivateFolder
+from ..launcher.node import ports
 from . import scheduler
 from .groups import Settings
 from .results import FAILED, Report, render

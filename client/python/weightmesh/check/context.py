@@ -15,13 +15,13 @@ import signal
 from pathlib import Path
 from typing import NamedTuple
 
-from ..launcher.addresses import parse_address
-from ..launcher.children import ends_with_parent
-from ..launcher.ctl import Ctl, DaemonClient
-from ..launcher.daemon import Daemon
-from ..launcher.handshakes import peer_name
-from ..launcher.job_token import Token
-from ..launcher.programs import Programs
+from .._base.children import ends_with_parent
+from ..launcher.arguments.job_token import Token
+from ..launcher.host.addresses import parse_address
+from ..launcher.host.programs import Programs
+from ..launcher.node.ctl import Ctl, DaemonClient
+from ..launcher.node.daemon import Daemon
+from ..launcher.node.handshakes import peer_name
 from .doctor import Examination, examine
 from .groups import Settings
 from .results import Recorder

@@ -19,7 +19,7 @@ import sys
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from ..launcher.children import ends_with_parent
+from .._base.children import ends_with_parent
 from . import groups
 from .context import Context
 from .driver import find_driver

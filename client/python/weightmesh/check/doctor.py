@@ -11,7 +11,7 @@ import json
 import subprocess
 from typing import Mapping, NamedTuple
 
-from ..launcher.ctl import DaemonClient
+from ..launcher.node.ctl import DaemonClient
 
 
 class Pull(NamedTuple):

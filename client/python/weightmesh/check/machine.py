@@ -18,8 +18,8 @@ import re
 import shutil
 from pathlib import Path
 
+from .._base.version import VERSION
 from .._native.library import library
-from .._version import VERSION
 from . import groups
 from .context import Context
 from .driver import find_driver

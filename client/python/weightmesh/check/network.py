@@ -18,8 +18,8 @@ from __future__ import annotations
 import time
 from typing import Any
 
-from ..launcher.addresses import parse_address
-from ..launcher.handshakes import Handshakes
+from ..launcher.host.addresses import parse_address
+from ..launcher.node.handshakes import Handshakes
 from . import groups
 from .context import Context, RunningDaemon
 from .doctor import Examination

@@ -14,7 +14,7 @@ import queue
 import threading
 from typing import TYPE_CHECKING, Any, Callable, Sequence, TypeVar
 
-from .._mesh import Mesh
+from .._mesh.mesh import Mesh
 from .results import NotTested
 
 if TYPE_CHECKING:

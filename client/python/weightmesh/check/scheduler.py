@@ -19,8 +19,8 @@ import sys
 import time
 from pathlib import Path
 
-from ..launcher.children import adopt_orphans, ends_with_parent, list_children
-from ..launcher.messages import describe_end, say
+from .._base.children import adopt_orphans, ends_with_parent, list_children
+from .._base.messages import describe_end, say
 from .groups import GROUPS, Group
 from .results import FAILED, NOT_TESTED, RUNNING, Report, Result, read_report
 

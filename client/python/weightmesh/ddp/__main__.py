@@ -8,9 +8,9 @@ The agent runs all ranks of this machine, and its exit code says how they have e
 import json
 import sys
 
-from ..launcher.exit_codes import exit_code_of
-from .agent import Agent
-from .plan import Plan
+from ..launcher.arguments.ddp_plan import Plan
+from ..launcher.host.exit_codes import exit_code_of
+from .agent.agent import Agent
 
 # exit_code_of prints the launcher's errors as messages, and turns them into exit codes.
 sys.exit(exit_code_of(lambda: Agent(Plan(*json.loads(sys.argv[1])), sys.argv[2:]).run()))

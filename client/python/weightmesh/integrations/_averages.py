@@ -14,8 +14,8 @@ from typing import Any, Iterable, Iterator, Mapping, Sequence
 
 import torch
 
-from .._model.unsynced_changes import ChangingState
 from .._model.unmixed import matches
+from .._model.unsynced_changes import ChangingState
 
 _log = logging.getLogger("weightmesh")
 

@@ -28,13 +28,13 @@ from typing import Any, Callable, Dict, Iterable, Iterator, Mapping, NamedTuple,
 
 import torch
 
-from .. import _once
-from .._job import JOB_START_OVER_VARIABLE, START_OVER_VARIABLE
-from .._mesh import Mesh
-from .._model_version import ModelVersion
+from .._base import once
+from .._base.job import JOB_START_OVER_VARIABLE, START_OVER_VARIABLE
+from .._base.model_version import ModelVersion
+from .._mesh.mesh import Mesh
+from .._mesh.training import Training
 from .._native.replica import Replica, Request
 from .._ranks.ranks import Ranks
-from .._training import Training
 from ._averages import warn_of_copies
 from ._data_order import give_own_order
 from ._stop_handler import StopHandler
@@ -203,7 +203,7 @@ class FrameworkReplica:
     def explain_epochs(self, epochs: float) -> None:
         """Points out that each replica runs all epochs, whereas DDP would split each of them."""
         if self.ranks.rank == 0 and (replicas := self.mesh.replicas()) > 1:
-            _once.say(
+            once.say(
                 f"each replica makes all epochs, so these {replicas} make {replicas * epochs:g} "
                 f"passes over the data in place of {epochs:g}. For DDP's steps, divide the epochs, "
                 "or use `weightmesh run --ddp` without the callback"

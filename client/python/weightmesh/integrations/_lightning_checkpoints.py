@@ -15,8 +15,8 @@ import os
 import time
 from typing import Callable
 
-from .._checkpoint.entries import Saved
 from .._ranks.ranks import Ranks
+from .._storage.entries import Saved
 from ._framework_replica import FrameworkReplica
 from ._lightning_best import take_best
 from ._lightning_package import callbacks_of, pl

@@ -18,7 +18,7 @@ from typing import Any
 
 import torch
 
-from .._loops import not_the_final_model
+from .._mesh.loops import not_the_final_model
 from .._native.saving import WriteKind
 from .._ranks.process_group import world_ranks
 from .._ranks.ranks import Ranks

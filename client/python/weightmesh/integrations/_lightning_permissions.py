@@ -13,7 +13,7 @@ import tempfile
 from pathlib import Path
 from typing import Any, Iterator
 
-from .._permissions import Permissions
+from .._base.permissions import Permissions
 
 
 @contextlib.contextmanager

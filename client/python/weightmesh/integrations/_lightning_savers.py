@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, Callable
 
 import torch
 
-from .._model_version import ModelVersion
+from .._base.model_version import ModelVersion
 from .._ranks.ranks import Ranks
 from ._lightning_permissions import keeping_permissions
 from ._shared_folder import Notes, SharedFolder

@@ -28,11 +28,11 @@ from typing import Any, Iterable, Sequence
 
 import torch
 
-from .._checkpoint.locations import local_locations
-from .._folder import FolderLock, read_json, write_json
-from .._permissions import Permissions, create_folder
+from .._base.folder import FolderLock, read_json, write_json
+from .._base.permissions import Permissions, create_folder
+from .._base.secrets import without_url_secrets
 from .._ranks.ranks import Ranks
-from .._secrets import without_url_secrets
+from .._storage.locations import local_locations
 
 _log = logging.getLogger("weightmesh")
 

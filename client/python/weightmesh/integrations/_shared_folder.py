@@ -18,9 +18,9 @@ import secrets
 from pathlib import Path
 from typing import Any, Callable, ContextManager, Dict
 
-from .._folder import FolderLock, read_json, write_json
+from .._base.folder import FolderLock, read_json, write_json
+from .._base.model_version import ModelVersion
 from .._ranks.ranks import Ranks
-from .._model_version import ModelVersion
 
 _log = logging.getLogger("weightmesh")
 

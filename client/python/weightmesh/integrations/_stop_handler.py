@@ -24,14 +24,14 @@ import sys
 from pathlib import Path
 from typing import Callable
 
-from .._checkpoint.entries import Saved
-from .._checkpoint.locations import local_locations
+from .._base.secrets import without_url_secrets
 from .._lifecycle.controller import Controller, MakeExit, end_script
 from .._lifecycle.signals import ENDING, signals
 from .._lifecycle.writes import Operator
 from .._native.saving import Boundary, SavePlan, Sequel, WriteKind
 from .._ranks.ranks import Ranks
-from .._secrets import without_url_secrets
+from .._storage.entries import Saved
+from .._storage.locations import local_locations
 from . import _time_limit
 
 _log = logging.getLogger("weightmesh")

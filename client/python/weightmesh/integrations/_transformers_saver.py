@@ -23,7 +23,7 @@ from typing import Any
 
 import transformers
 
-from .._checkpoint.entries import Saved
+from .._storage.entries import Saved
 from ._framework_replica import BEST_NAME, FrameworkReplica
 from ._resume_marker import ResumeMarker
 from ._saving import replaced, save_with_transformers

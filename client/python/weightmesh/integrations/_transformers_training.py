@@ -21,7 +21,7 @@ from typing import Any, NoReturn, Sized
 import torch
 import transformers
 
-from .._loops import not_the_final_model
+from .._mesh.loops import not_the_final_model
 from .._native.saving import SavePlan, WriteKind
 from .._ranks.process_group import world_ranks
 from ._framework_replica import FrameworkReplica, Settings

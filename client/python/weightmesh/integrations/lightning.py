@@ -14,7 +14,7 @@ from __future__ import annotations
 import signal
 from typing import Any
 
-from .._mesh import Mesh
+from .._mesh.mesh import Mesh
 from .._ranks.process_group import world_ranks
 from . import _time_limit
 from ._framework_replica import Record, Settings, check_options

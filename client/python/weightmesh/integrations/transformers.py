@@ -19,7 +19,7 @@ from typing import Any, Callable
 import transformers
 from transformers import TrainerControl, TrainerState, TrainingArguments
 
-from .._mesh import Mesh
+from .._mesh.mesh import Mesh
 from .._ranks.process_group import world_ranks
 from . import _time_limit
 from ._framework_replica import Settings, check_options

@@ -5,6 +5,6 @@
 - The *daemon* (weightmeshd) exchanges weights with the other machines.
 - A *trainer* is a process that runs the user's script.
 
-main.py is the entry point, and launch.py has the steps of one launch. The manual is
+../_command.py is the entry point, and launch.py has the steps of one launch. The manual is
 client/docs/launcher.md.
 """

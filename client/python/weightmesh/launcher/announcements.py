@@ -10,13 +10,15 @@ from __future__ import annotations
 import contextlib
 import os
 
-from . import invitation, join_command, ports, slurm
-from .addresses import CONTROL_PORT
+from .._base.messages import say
+from . import invitation, join_command
+from .arguments.request import Request
+from .host import slurm
+from .host.addresses import CONTROL_PORT
 from .member import Joined, Member
-from .messages import say
-from .node import Node
-from .progress import describe_losses, describe_survivors, summarize
-from .request import Request
+from .node import ports
+from .node.node import Node
+from .trainers.progress import describe_losses, describe_survivors, summarize
 
 
 def announce(request: Request, member: Member, joined: Joined) -> None:

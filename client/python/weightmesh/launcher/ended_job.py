@@ -22,9 +22,9 @@ import threading
 import time
 from pathlib import Path
 
-from .job_token import Token
-from .messages import JOB_IS_OVER, Stop
-from .small_files import read_note, write_note
+from .._base.messages import JOB_IS_OVER, Stop
+from .arguments.job_token import Token
+from .host.small_files import read_note, write_note
 
 _POLL_SECONDS = 0.25
 # The first machine leaves a new marker for this long, so that the other waiting machines see it.

@@ -1,7 +1,7 @@
 """The launcher process behind weightmesh.launch(), for the kernel of a notebook.
 
 It runs the daemon and joins the training job like `weightmesh run`, but starts no script: its
-parent, the kernel, does the training. _notebook.py is the other side of this protocol:
+parent, the kernel, does the training. launcher/notebook.py is the other side of this protocol:
 
 - Each byte on standard input is a request. They are read like the signals that `weightmesh run`
   gets on a pipe, so the end of the input counts as STOP.
@@ -18,18 +18,19 @@ import re
 import shlex
 import sys
 
-from .._notebook import AGAIN, FINISH, LINE_VARIABLE, READY, STOP
-from .._version import VERSION
-from . import command_line, job_token, join_command
+from .._base.messages import JOB_IS_OVER, say
+from .._base.version import VERSION
+from . import join_command
 from .announcements import join_line
-from .exit_codes import exit_code_of
-from .folder import PrivateFolder
+from .arguments import command_line, job_token
+from .arguments.request import Request, make_request
+from .host.exit_codes import exit_code_of
+from .host.folder import PrivateFolder
+from .host.programs import Programs
+from .host.signals import Signals
 from .launch import Launch
 from .member import Joined
-from .messages import JOB_IS_OVER, say
-from .programs import Programs
-from .request import Request, make_request
-from .signals import Signals
+from .notebook import AGAIN, FINISH, LINE_VARIABLE, READY, STOP
 from .trainer_monitor import describe_wait
 
 _WATCH_SECONDS = 0.25  # between two checks of the daemon; a request wakes us at once

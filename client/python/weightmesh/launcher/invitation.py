@@ -16,10 +16,10 @@ import shlex
 from pathlib import Path
 from typing import Mapping, NamedTuple, Sequence
 
-from . import job_token
-from .job_token import Token
-from .messages import is_terminal
-from .small_files import read_private, write_private
+from .._base.messages import is_terminal
+from .arguments import job_token
+from .arguments.job_token import Token
+from .host.small_files import read_private, write_private
 
 _STDERR = 2
 

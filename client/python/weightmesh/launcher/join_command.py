@@ -9,14 +9,14 @@ from __future__ import annotations
 
 from typing import Mapping, Sequence
 
-from .. import _regime
-from .._secrets import without_command_secrets
-from .addresses import Address
+from .._base import regime
+from .._base.secrets import without_command_secrets
+from .arguments.job_token import Token
+from .arguments.request import Request
+from .host.addresses import Address
 from .invitation import TokenHandover
-from .job_token import Token
-from .request import Request
 
-VARIABLES = "WEIGHTMESH_RUN_ID", _regime.VARIABLE, "WEIGHTMESH_STOP_RETURNS"
+VARIABLES = "WEIGHTMESH_RUN_ID", regime.VARIABLE, "WEIGHTMESH_STOP_RETURNS"
 # Two daemons must agree on these, or they have no path in common or different timeouts.
 _DAEMON_OPTIONS = {
     "--detection-target-ms",

@@ -27,11 +27,11 @@ import time
 from pathlib import Path
 from typing import NamedTuple, Sequence
 
-from .addresses import CONTROL_PORT, Address, parse_address
-from .job_token import Token
-from .messages import Stop
-from .slurm import SlurmTask
-from .small_files import read_private, write_private
+from .._base.messages import Stop
+from .arguments.job_token import Token
+from .host.addresses import CONTROL_PORT, Address, parse_address
+from .host.slurm import SlurmTask
+from .host.small_files import read_private, write_private
 
 VARIABLE = "WEIGHTMESH_SHARED_FOLDER"
 _PAUSE_SECONDS = 0.1  # between two listings of the shared folder

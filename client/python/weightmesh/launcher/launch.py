@@ -26,19 +26,19 @@ import time
 from pathlib import Path
 from typing import NamedTuple
 
-from .. import _once, _trainer_events
-from ..ddp import plan
+from .._base import once, trainer_events
+from .._base.children import end_children
+from .._base.messages import JOB_IS_OVER, report_error, say
 from . import announcements, file_collisions, start_over, unused_token
-from .children import end_children
-from .console import Console
+from .arguments import ddp_plan as plan
+from .arguments.request import Request
+from .host.programs import Programs
+from .host.signals import ENDING, Signals
 from .member import Joined, Member
-from .messages import JOB_IS_OVER, report_error, say
-from .programs import Programs
-from .reporter import Reporter
-from .request import Request
-from .signals import ENDING, Signals
 from .trainer_monitor import TrainerMonitor
-from .trainers import Trainers
+from .trainers.console import Console
+from .trainers.reporter import Reporter
+from .trainers.trainers import Trainers
 
 _FLUSH_SECONDS = 0.25  # between two checks for a signal, while the last output is printed
 _ONE_FOLDER = (
@@ -106,7 +106,7 @@ class Launch:
         _warn_of_script(request)
         self._console = console = Console(request.local, "rank" if request.ranks else "replica")
         self._reporter = reporter = Reporter(self._folder / "news", console)
-        common[_trainer_events.FOLDER_VARIABLE] = str(reporter.folder)
+        common[trainer_events.FOLDER_VARIABLE] = str(reporter.folder)
         trainers = Trainers(request, common, member.replica_prefix, console, reporter)
         late_at = time.monotonic() + request.join_seconds
 
@@ -128,10 +128,11 @@ class Launch:
         request = self.request
         common = {**os.environ, **self.member.variables(joined)}
         if request.local > 1:
-            # The folder through which the trainers avoid printing the same warning: see _once.py.
+            # The folder through which the trainers avoid printing the same warning: see
+            # _base/once.py.
             said = self._folder / "said"
             said.mkdir()
-            common[_once.VARIABLE] = str(said)
+            common[once.VARIABLE] = str(said)
         if request.ddp:
             common["TORCHELASTIC_MAX_RESTARTS"] = str(request.restarts_max)
             if request.ddp.nproc_per_node not in ("", "1"):  # as torchrun does

@@ -19,23 +19,24 @@ import time
 from pathlib import Path
 from typing import Callable, NamedTuple
 
-from .. import _regime
-from .._job import JOB_START_OVER_VARIABLE
-from . import ports, start_over, unused_token
-from .addresses import Address
-from .ctl import Ctl, DaemonClient
+from .._base import regime
+from .._base.job import JOB_START_OVER_VARIABLE
+from .._base.messages import JOB_IS_OVER, Stop, say
+from . import start_over, unused_token
+from .arguments.job_token import Token
+from .arguments.request import Request
 from .ended_job import EndMarker
-from .folder import boot_id
-from .handshakes import Handshakes, peer_name
-from .job_link import JobLink
-from .job_token import Token
+from .host.addresses import Address
+from .host.folder import boot_id
+from .host.programs import Programs
+from .host.signals import ENDING, Signals
 from .join_files import JoinFiles, JoinTarget
-from .messages import JOB_IS_OVER, Stop, say
-from .node import Node
-from .programs import Programs
+from .node import ports
+from .node.ctl import Ctl, DaemonClient
+from .node.handshakes import Handshakes, peer_name
+from .node.job_link import JobLink
+from .node.node import Node
 from .rendezvous import Rendezvous
-from .request import Request
-from .signals import ENDING, Signals
 from .trainer_monitor import STOPPED, TOO_LATE
 
 _POLL_SECONDS = 0.25  # while the daemon ends; a signal wakes us at once
@@ -143,7 +144,7 @@ class Member:
             "WEIGHTMESH_REPLICAS_MIN": str(joined.replicas),
             "WEIGHTMESH_MUST_JOIN": str(int(self._request.is_open)),
             **self._start_over,
-            **({_regime.VARIABLE: self._request.regime} if self._request.regime else {}),
+            **({regime.VARIABLE: self._request.regime} if self._request.regime else {}),
         }
 
     def leave(self, has_finished: bool, signals: Signals) -> None:

@@ -18,13 +18,13 @@ from __future__ import annotations
 import time
 from typing import Sequence
 
-from .addresses import Address, address_towards
+from .._base.messages import JOB_IS_OVER, Stop, say
 from .ended_job import EndMarker
-from .handshakes import HandshakeResult, Handshakes
-from .job_link import JobLink
+from .host.addresses import Address, address_towards
 from .join_files import JoinFiles
-from .messages import JOB_IS_OVER, Stop, say
-from .node import Node
+from .node.handshakes import HandshakeResult, Handshakes
+from .node.job_link import JobLink
+from .node.node import Node
 
 _PAUSE_SECONDS = 0.05  # between two polls of our daemon
 _HANDSHAKE_PAUSE_SECONDS = 1  # between two probes of a member that refuses at once

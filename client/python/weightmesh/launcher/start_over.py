@@ -21,10 +21,10 @@ import signal
 import zlib
 from pathlib import Path
 
-from .._job import FIRST_VARIABLE, JOB_START_OVER_VARIABLE, START_OVER_VARIABLE
-from .messages import say
-from .request import Request
-from .small_files import read_note, write_note
+from .._base.job import FIRST_VARIABLE, JOB_START_OVER_VARIABLE, START_OVER_VARIABLE
+from .._base.messages import say
+from .arguments.request import Request
+from .host.small_files import read_note, write_note
 
 
 def variables(request: Request, is_first: bool) -> dict[str, str]:

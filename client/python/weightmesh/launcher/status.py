@@ -20,11 +20,11 @@ import time
 from pathlib import Path
 from typing import Iterator
 
-from .. import _regime
-from .addresses import CONTROL_PORT, Address, parse_address
-from .ctl import USER_CERTIFICATE, DaemonClient
-from .ports import Hosts
-from .progress import Json, count, describe_findings, describe_pace, describe_time
+from .._base import regime
+from .host.addresses import CONTROL_PORT, Address, parse_address
+from .node.ctl import USER_CERTIFICATE, DaemonClient
+from .node.ports import Hosts
+from .trainers.progress import Json, count, describe_findings, describe_pace, describe_time
 
 NO_JOB = (
     "no job of yours runs on this machine; `weightmesh run` starts one. For other daemons, use "
@@ -112,9 +112,9 @@ def _describe_regime(topology: Json, run_id: str) -> Iterator[str]:
     """
     own = [each for each in topology["replicas"] if each["run_id"] == run_id and each["reachable"]]
     reported = {each["info"].get("global_part", {}).get("regime") for each in own}
-    for name, number in _regime.NUMBERS.items():
+    for name, number in regime.NUMBERS.items():
         if f"REGIME_{name.upper().replace('-', '_')}" in reported:
-            yield f"  {_regime.describe(number)}"
+            yield f"  {regime.describe(number)}"
 
 
 def _describe_checkpoints(trainers: list[Json]) -> Iterator[str]:

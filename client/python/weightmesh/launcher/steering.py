@@ -11,8 +11,8 @@ from __future__ import annotations
 import argparse
 from pathlib import Path
 
-from .command_line import ON_MACHINES, ON_RUNS
-from .ctl import DaemonClient
+from .arguments.command_line import ON_MACHINES, ON_RUNS
+from .node.ctl import DaemonClient
 from .status import NO_JOB, find_daemons, whole_run_id
 
 

@@ -25,14 +25,14 @@ import signal
 import time
 from typing import Callable
 
-from .. import _trainer_events
-from .children import is_grace_over, reap_orphans
+from .._base import trainer_events
+from .._base.children import is_grace_over, reap_orphans
+from .._base.messages import JOB_IS_OVER, Stop, describe_end, say
 from .ended_job import EndMarker
-from .job_link import JobLink
-from .messages import JOB_IS_OVER, Stop, describe_end, say
-from .node import Node
-from .signals import ENDING, WARNING, Signals
-from .trainers import Trainers
+from .host.signals import ENDING, WARNING, Signals
+from .node.job_link import JobLink
+from .node.node import Node
+from .trainers.trainers import Trainers
 
 _WATCH_SECONDS = 0.25  # one pass of the loop; a signal or an exit wakes it at once
 _SIGNALS_UNTIL_KILL = 3  # the third Ctrl-C or SIGTERM kills the trainers
@@ -181,9 +181,9 @@ class TrainerMonitor:
         # Under --ddp a trainer is an agent, which may be waiting for the other machines' ranks.
         awaits_ranks = self._trainers.ddp and self._trainers.running
         if awaits_ranks and job.has_lost_trainer:
-            self._trainers.announce(_trainer_events.NO_REPLACEMENT)
+            self._trainers.announce(trainer_events.NO_REPLACEMENT)
         if job.flag("is_evicted"):
-            self._trainers.announce(_trainer_events.EVICTED)
+            self._trainers.announce(trainer_events.EVICTED)
             self._end_trainers(Stop(_EVICTED, JOB_IS_OVER))
         elif job.flag("is_stopped") or self._dismissed_at:
             self._dismiss_others()

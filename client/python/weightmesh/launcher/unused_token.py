@@ -16,9 +16,9 @@ import tempfile
 import time
 from pathlib import Path
 
-from .job_token import Token
-from .request import Request
-from .small_files import read_private, write_private
+from .arguments.job_token import Token
+from .arguments.request import Request
+from .host.small_files import read_private, write_private
 
 # Long enough to fix a mistake in the script. Later, the other machines have given up anyway.
 _KEPT_SECONDS = 3600

@@ -61,7 +61,7 @@ def run_script():
     script.__file__ = path = sys.argv[0]
     try:
         if "WEIGHTMESH_DDP_FOLDER" in os.environ:  # a new interpreter does this in sitecustomize.py
-            importlib.import_module("weightmesh.ddp.hooks").install()
+            importlib.import_module("weightmesh.ddp.hooks.install").install()
         exec(compile(pathlib.Path(path).read_text(), path, "exec"), vars(script))
     except SystemExit as error:
         if error.code is None or isinstance(error.code, int):

@@ -24,7 +24,7 @@ import time
 import numpy
 from daemons import BUILD, CHECKOUT, PATIENT
 from launcher.launches import PATIENCE_SECONDS, Launch, read_text
-from weightmesh.launcher.gpus import visible as visible_gpus
+from weightmesh.launcher.host.gpus import visible as visible_gpus
 
 from . import checks
 from .forks import start_fork_server

@@ -39,7 +39,7 @@ def _install_hooks(torch: ModuleType) -> None:
     if "weightmesh" not in sys.modules:
         path = os.path.join(os.path.dirname(_DDP_FOLDER), "__init__.py")
         _load(importlib.util.spec_from_file_location("weightmesh", path))
-    importlib.import_module("weightmesh.ddp.hooks").install()
+    importlib.import_module("weightmesh.ddp.hooks.install").install()
 
 
 def _make_ports_private(torch: ModuleType) -> None:
@@ -58,7 +58,7 @@ def _run_next_sitecustomize() -> None:
         _load(spec)
 
 
-_after_import = _load_file("_weightmesh_imports", "imports.py").after_import
+_after_import = _load_file("_weightmesh_imports", "base/imports.py").after_import
 if "WEIGHTMESH_RANK_LIBRARY" in os.environ:
     _after_import("torch", _make_ports_private)
 if "WEIGHTMESH_DDP_FOLDER" in os.environ:  # the agent sets it for its ranks

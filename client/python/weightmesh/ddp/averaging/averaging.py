@@ -1,0 +1,177 @@
+"""Averager: decides which of a script's accesses to its weights need an average of all ranks.
+
+Under `weightmesh run --ddp` the machines have different weights between their background syncs. An
+evaluation, a save or the end of the script must see one common model. But an average stalls the
+training, so this module avoids needless ones. The Voter agrees on the rest with the other ranks,
+and the Equalizer carries them out. An *obstacle* is a reason against an average, as text for the
+user.
+
+- A *hint* is an access that may not need an average, such as `state_dict()`.
+- An *edit* is a change of the weights outside the optimizer. Its `share` of changed elements is 0
+  if there is none. `watch` detects edits from samples of the weights, and counts the `updates`.
+- Weights are *swapped* if the script has put others in for a moment, such as an EMA. They are
+  *perturbed* if they are edited between a backward pass and its update, as by SAM.
+"""
+
+from __future__ import annotations
+
+from ..base.call_site import CallSite
+from ..base.reports import Reports
+from ..collectives.agent_client import AgentClient
+from ..script.access_patterns import Access, AccessPatterns
+from ..script.models import Models
+from .equalizer import Equalizer
+from .followers import Follower, Followers
+from .replica import Replica
+from .rescue import Rescue
+from .voter import RANKS_HAVE_GONE_ON, AverageRequest, Voter
+from .weight_sample import WeightSample
+
+_OTHER_THREAD = "it runs on another thread. Give that thread a copy of the state_dict"
+# A follower that a line runs at least so often is a teacher or a target network of the training.
+_TEACHER_UPDATES = 4
+
+
+class Averager:
+    """One rank's part in all averages of a run. It lives as long as `replica`, the Mesh.
+
+    Call its methods within Passes.internal, which turns the hooks off.
+    """
+
+    def __init__(
+        self,
+        agent: AgentClient,
+        models: Models,
+        followers: Followers,
+        replica: Replica,
+        reports: Reports,
+        rescue: Rescue,
+    ) -> None:
+        self._agent, self._replica, self._reports = agent, replica, reports
+        self._passes = agent.passes  # counts the script's steps
+        self._equalizer = Equalizer(agent, models, followers, replica)
+        self.watch, self.backups = self._equalizer.watch, self._equalizer.backups
+        self._patterns = AccessPatterns()  # recognizes lines that run every few steps
+        self._follower_patterns = AccessPatterns(_TEACHER_UPDATES)
+        self._examined_steps: dict[str, int] = {}  # by follower: when a request was last considered
+        self.voter = Voter(agent, replica, self._equalizer, reports, rescue, self._patterns)
+        self._first_step = self._passes.step
+        # The obstacle of the last refused request, by its site, step and digest of the weights.
+        self._refused: dict[tuple[int, int, str | None], str] = {}
+
+    @property
+    def has_averaged(self) -> bool:
+        """Whether this step has had an average. The script may have edited the result."""
+        return self._equalizer.has_averaged
+
+    def on_access(self, access: Access) -> str:
+        """Averages if this access needs it.
+
+        Returns the obstacle if an explicit access gets no average, and otherwise "". A hint is
+        ignored if it recurs every few steps, or if the weights are perturbed.
+        """
+        site, is_hint = CallSite(), access == Access.HINT
+        # A line that recurs belongs to the training loop. After the last step it gets its average
+        # anyway, because the final model may be read there.
+        recurs = is_hint and self._patterns.recurs(site.frames, self.watch.updates)
+        if recurs and not self._replica.config.is_at_last_step(self._passes):
+            return ""
+        now = self.watch.sample()
+        if is_hint and self.watch.is_perturbed(now):
+            return ""
+        request = AverageRequest(access, site, is_hint and self._patterns.expects_save(site.frames))
+        obstacle = self._average_if_needed(request, now)
+        # The script may have copied the weights for this save at a hint in the same step, so that
+        # hint must keep getting its average.
+        if access == Access.SAVE:
+            self._patterns.on_save(self.watch.updates)
+        # If this step has had its average, a single rank may do with those weights what it likes,
+        # as under torchrun. Only an obstacle that concerns all ranks is then worth a warning.
+        if is_hint or (self.has_averaged and not self.voter.concerns_all(obstacle)):
+            return ""
+        if obstacle:
+            self._report(access, site, obstacle)
+        return obstacle
+
+    def _report(self, access: Access, site: CallSite, obstacle: str) -> None:
+        place = f"{access.value} at {site}" if site.frames else access.value
+        message = self._reports.on_missed_average(place, obstacle)
+        # Weights that this rank has swapped in are the script's own, and ranks that have gone on
+        # have nothing to add.
+        if obstacle == RANKS_HAVE_GONE_ON or self.voter.has_swapped():
+            return
+        if access == Access.SAVE:
+            self._reports.missed_by_present_save = message
+        elif access == Access.END:
+            self._reports.missed_final_average = message
+
+    def on_follower_access(self, access: Access, followers: list[Follower]) -> None:
+        """Averages these modules, which follow the model, if they have changed."""
+        step, updates = self._passes.step, self.watch.updates
+        if access == Access.EVALUATION:
+            if self.watch.is_within_step():
+                return
+            recurs = self._follower_patterns.recurs(CallSite().frames, updates)
+            # In the first updates a teacher cannot be recognized, and it has hardly moved.
+            is_teacher = recurs or updates < _TEACHER_UPDATES
+            if is_teacher and not self._replica.config.is_at_last_step(self._passes):
+                return
+            # An evaluation has many batches.
+            followers = [each for each in followers if self._examined_steps.get(each.name) != step]
+            self._examined_steps.update({each.name: step for each in followers})
+        changed = self._equalizer.followers.changed() if followers else {}
+        names = [each.name for each in followers if each.name in changed]
+        if names and self._agent.nnodes > 1 and not self.voter.has_had_final_average:
+            self.voter.average_followers(names)
+
+    def on_background_save(self, holds_live_weights: bool) -> None:
+        """Notes a save on another thread, which cannot wait for an average.
+
+        Usually that thread writes a copy, which the main thread has taken at an earlier hint. If it
+        writes the live weights instead, the user is warned.
+        """
+        self._patterns.on_save(since_update=0)
+        if holds_live_weights and self._equalizer.averaged_step != self._passes.step:
+            self.on_save_of_own_weights(_OTHER_THREAD)
+
+    def on_save_of_own_weights(self, reason: str) -> None:
+        place = f"{Access.SAVE.value} at {CallSite()}"
+        self._reports.missed_by_present_save = self._reports.on_missed_average(place, reason)
+
+    def average(self) -> None:
+        """Averages for this package's own saves and copies."""
+        self._average_if_needed(AverageRequest(Access.SAVE, CallSite()), self.watch.sample())
+
+    def on_jump(self) -> None:
+        """Call it when the script has reset or rolled back its weights.
+
+        It holds a vote, after which the step barrier waits until all machines have reached this
+        step. So the reset cannot reach a machine that has yet to save its model.
+        """
+        recurs = self._patterns.recurs("a jump", self.watch.updates)
+        # Jumps that come every few steps get no average.
+        self.voter.hold_vote(has_reset=self._replica.has_replaced_weights() and not recurs)
+
+    def _average_if_needed(self, request: AverageRequest, now: WeightSample) -> str:
+        """Requests an average unless the weights are equal already. Returns the obstacle, or ""."""
+        if self.has_averaged:
+            # The script may have changed the weights since this step's average.
+            if self._passes.step == self._first_step or not self.watch.edit(now).share:
+                return ""
+            if self.watch.has_undone_average(now):
+                self.backups.redo_average(now)
+                if (
+                    self._agent.local_world_size == 1
+                ):  # otherwise the other local ranks need it, too
+                    return ""
+        if self._equalizer.has_averaged_swap(now):
+            return ""
+        if self.voter.has_had_final_average:
+            return RANKS_HAVE_GONE_ON
+        situation = request.site.id, self._passes.step, now.digest
+        if situation in self._refused:  # such as the next batch of an evaluation
+            return self._refused[situation]
+        obstacle = self.voter.request_average(request)
+        site_id, step, _ = situation
+        self._refused = {(site_id, step, self.watch.sample().digest): obstacle} if obstacle else {}
+        return obstacle

@@ -1,0 +1,118 @@
+"""Backups: brings an average back after the script has restored a backup from before it.
+
+Under `weightmesh run --ddp`, `eval()` replaces each machine's weights by the average of all
+machines. A script may copy its weights before `eval()` and restore them afterwards. Under torchrun
+that changes nothing. Here it would undo the average, and lose the other machines' latest training.
+
+So this class writes the average back, from the *global model* that the library keeps. The script
+may also edit what it has restored, for example with a clamp. To keep that edit, we need our own
+copy of the weights from before the average. WeightWatch detects all this from samples of the
+weights, and `now` is always the present sample.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import mmap
+import tempfile
+from typing import Collection, Iterator
+
+import torch
+
+from ..._storage.capture import NoRoom, check_room
+from ..base.errors import refuse
+from .replica import Replica
+from .weight_sample import WeightSample
+from .weight_watch import WeightWatch
+
+
+class Backups:
+    """Keeps this rank's weights from before each average, and repairs a restore.
+
+    Within a machine only one rank holds each part of the global model, so the caller must broadcast
+    the repaired weights to the other local ranks.
+    """
+
+    def __init__(self, watch: WeightWatch, replica: Replica, local_rank: int) -> None:
+        self._watch, self._replica = watch, replica
+        self._has_global_model = local_rank == 0 or replica.is_sharded
+        self._copy: list[torch.Tensor] = []  # in the order of WeightWatch.parameters
+        # Each running statistic, with its values before and after the last average.
+        self._statistics: list[tuple[torch.Tensor, torch.Tensor, torch.Tensor]] = []
+
+    @contextlib.contextmanager
+    def averaging(self, statistics: Collection[torch.Tensor]) -> Iterator[None]:
+        """Surrounds an average, and notes how it changes these running statistics."""
+        before = [each.clone() for each in statistics]
+        yield
+        self._statistics = [(each, old, each.clone()) for each, old in zip(statistics, before)]
+
+    def before_average(self, now: WeightSample) -> None:
+        """Copies the weights to the host's memory, or else to its disk."""
+        if self._watch.has_undone_average(now):
+            self.redo_average(now)
+        elif self._has_global_model:
+            self._copy.clear()
+            parameters = self._watch.parameters
+            try:
+                # Require room for two copies, as the script may be about to make its own.
+                check_room(2 * parameters)
+                self._copy = [each.detach().to("cpu", copy=True) for each in parameters]
+            except NoRoom:
+                with contextlib.suppress(OSError):  # few scripts need the copy
+                    self._copy = _copy_to_disk(parameters)
+
+    def free(self) -> None:
+        self._copy.clear()
+        self._statistics.clear()
+
+    def redo_average(self, now: WeightSample) -> bool:
+        """Writes the average back into weights that the script has restored from a backup.
+
+        Returns whether the script had undone the last average, or a part of it.
+        """
+        watch = self._watch
+        if (restored := watch.restored(now)) is None:
+            return False
+        for own, old, averaged in self._statistics:
+            own.data.copy_(torch.where(own == old, averaged, own))
+        # These parameters have exactly their values from before the average.
+        outdated = restored.outdated_parameters()
+        is_sparse_edit = restored.has_mostly_old_elements()
+        is_old = is_sparse_edit or restored.is_near_old_weights()
+        if is_old and self._copy:
+            # Restored elements get the average. An element that a clamp or a mask has set keeps its
+            # value. After an edit of all elements, such as a decay, the edit is added to the
+            # average.
+            copies = dict(zip(map(id, watch.parameters), self._copy))
+            for own, averaged in self._replica.global_values(watch.parameters):
+                value, old = own.detach().cpu(), copies[id(own)]
+                edited = value if is_sparse_edit else value - old + averaged
+                own.data.copy_(torch.where(value == old, averaged, edited))
+            return True
+        # Without the copy, only the parameters that were restored exactly can be repaired.
+        for own, averaged in self._replica.global_values(outdated):
+            own.data.copy_(averaged)
+        if is_old and restored.has_other_edits() and self._has_global_model:
+            refuse(
+                "it has restored and changed a backup from before the last average, and this "
+                "machine has neither memory nor disk space for the copy that would repair that",
+                "Take the backup after model.eval().",
+            )
+        return is_old or bool(outdated)
+
+
+def _copy_to_disk(tensors: list[torch.Tensor]) -> list[torch.Tensor]:
+    """Copies that a nameless file holds. It lies in the working folder, as /tmp may be memory."""
+    with tempfile.TemporaryFile(dir=".") as file:
+        offsets = []
+        for each in tensors:
+            offsets.append(file.tell())
+            file.write(each.detach().cpu().contiguous().view(-1).view(torch.uint8).numpy().data)
+            file.write(bytes(8 - file.tell() % 8))  # aligns the next tensor
+        file.flush()
+        mapped = torch.frombuffer(mmap.mmap(file.fileno(), 0), dtype=torch.uint8)
+    return [
+        mapped[offset : offset + each.nbytes].view(each.dtype).view(each.shape)
+        for each, offset in zip(tensors, offsets)
+    ]

@@ -1,0 +1,93 @@
+"""CallSite: the line of the user's script that has led to the current call of a hook.
+
+Messages name that line. Ranks also compare its `id`, to see whether they are at the same place.
+
+The hooks are the functions of PyTorch that `weightmesh run --ddp` replaces, such as collectives.
+"""
+
+from __future__ import annotations
+
+import functools
+import os
+import sys
+import traceback
+import zlib
+from pathlib import Path
+from typing import NamedTuple
+
+import torch
+
+# Frames in these folders, those of weightmesh and PyTorch, are left out.
+_HIDDEN = tuple(f"{each}/" for each in (Path(__file__).parents[2], Path(torch.__file__).parent))
+# A path with one of these parts belongs to an installed package or to the standard library.
+_LIBRARY_MARKS = "-packages/", os.path.dirname(os.__file__), "<frozen "
+_DATACLASS_INIT = "<string>", "__init__"  # the file and function of a generated constructor
+
+
+def is_hidden(file: str) -> bool:
+    return file.startswith(_HIDDEN)
+
+
+class Frame(NamedTuple):
+    file: str
+    line: int
+    function: str
+
+    @property
+    def is_in_library(self) -> bool:
+        return any(mark in self.file for mark in _LIBRARY_MARKS)
+
+
+class CallSite:
+    """`frames` has the callers outside PyTorch and this package, the innermost first."""
+
+    def __init__(self) -> None:
+        self.frames = tuple(
+            Frame(frame.f_code.co_filename, line, frame.f_code.co_name)
+            for frame, line in traceback.walk_stack(sys._getframe())
+            if not is_hidden(frame.f_code.co_filename)
+            and (frame.f_code.co_filename, frame.f_code.co_name) != _DATACLASS_INIT
+        )
+
+    @property
+    def functions(self) -> list[str]:
+        return [each.function for each in self.frames]
+
+    @property
+    def id(self) -> int:
+        """A hash of the call stack, equal on all machines at the same place in the script."""
+        return _identify(self.frames)
+
+    def __str__(self) -> str:
+        return _describe(self.frames)
+
+    def with_callers(self) -> str:
+        """The line with up to two callers, which tell apart two uses of one helper function."""
+        callers = [each for each in self.frames if not each.is_in_library][1:3]
+        return " from ".join([str(self), *(_describe((each,)) for each in callers)])
+
+
+@functools.lru_cache(1024)
+def _identify(frames: tuple[Frame, ...]) -> int:
+    """A hash of the call stack.
+
+    It leaves out what may differ between machines: paths, and the line numbers within libraries.
+    """
+    places = [(each.function, 0 if each.is_in_library else each.line) for each in frames]
+    return zlib.crc32(repr(places).encode())
+
+
+@functools.lru_cache(1024)
+def _describe(frames: tuple[Frame, ...]) -> str:
+    """Names the script's line, and the framework's function if the call comes through one."""
+    if not frames:
+        return "the script's end"
+    depth = next((k for k, each in enumerate(frames) if not each.is_in_library), 0)
+    # Helpers and decorators would say nothing about the purpose of the call.
+    library_functions = [
+        each.function
+        for each in frames[:depth]
+        if "util" not in each.file and each.function != "wrapper"
+    ]
+    line = f"{os.path.basename(frames[depth].file)}:{frames[depth].line}"
+    return f"{line}, in {library_functions[0]}" if library_functions else line

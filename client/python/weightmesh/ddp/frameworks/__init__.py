@@ -1,0 +1,1 @@
+"""The hooks for transformers, TRL and Lightning: dealing, resuming, token counts and logs."""

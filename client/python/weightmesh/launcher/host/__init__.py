@@ -1,0 +1,1 @@
+"""What the launcher knows about its own machine: addresses, GPUs, Slurm, programs and signals."""
