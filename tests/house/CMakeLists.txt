@@ -2,7 +2,7 @@
 foreach(name IN ITEMS files includes names)
   weightmesh_script_test(NAME house_${name} TIER QUICK COMMAND bash ${name}.sh ${CMAKE_SOURCE_DIR})
 endforeach()
-foreach(name IN ITEMS page links manual)
+foreach(name IN ITEMS folders page links manual)
   weightmesh_script_test(NAME house_${name} TIER QUICK COMMAND ${quick_python} ${name}.py ${CMAKE_SOURCE_DIR})
 endforeach()
 
