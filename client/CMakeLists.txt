@@ -181,7 +181,7 @@ if(NOT WEIGHTMESH_SANITIZER)
   target_link_options(weightmesh PRIVATE -static-libstdc++ -static-libgcc)
 endif()
 set_target_properties(weightmesh PROPERTIES
-  SOVERSION ${PROJECT_VERSION_MAJOR} VERSION ${PROJECT_VERSION} LINKER_LANGUAGE CXX
+  SOVERSION 1 LINKER_LANGUAGE CXX
   LINK_DEPENDS ${CMAKE_CURRENT_SOURCE_DIR}/src/api/libweightmesh.map)
 
 # `cmake --install build/release --prefix <folder>`: the library, its headers, and what find_package(weightmesh)

@@ -8,19 +8,13 @@
 //   trainer -> daemon   kBlob *                sets the blob for replicas that join
 //   trainer -> daemon   kBlobRequest *         while it joins: asks for the others' blob
 //   daemon  -> trainer  kBlobReply *           one for each request
-//   trainer -> daemon   kTrainerReport *       its checkpoints, if the daemon takes such reports
+//   trainer -> daemon   kTrainerReport *       its checkpoints and its progress
 //   trainer -> daemon   kLeave                 the replica leaves the run in order
 //   daemon  -> trainer  kLeaveReply
 // The attachment ends when either side closes the socket, so also when the trainer dies.
 //
-// A daemon serves the client libraries of its own release and of the one before. So each side
-// speaks the versions from kVersionMin to kVersion. The trainer's request says which versions it
-// speaks. The daemon answers in the newest version that both know; from then on both use that
-// version, also for the layout of the arena.
-//
-// A payload may get new fields at its end without a new version: a reader skips fields that it does
-// not know, and a missing field has its default. MessageHeader and the code and message of
-// AttachReply are the same in all versions, so that every client can read a refusal.
+// Each header has the sender's kProtocolVersion. MessageHeader and AttachReply are the same in all
+// versions, so that a trainer of another release can read why it is refused.
 #pragma once
 
 #include <cstddef>
@@ -31,13 +25,12 @@
 
 #include "proto/arena_layout.h"
 #include "proto/byte_codec.h"
+#include "proto/protocol_version.h"
 #include "proto/step_record.h"
 
 namespace weightmesh::attach {
 
 constexpr uint32_t kMagic = 0x31414d57;  // "WMA1"
-constexpr uint16_t kVersion = 4;
-constexpr uint16_t kVersionMin = 4;
 constexpr uint32_t kPayloadBytesMax = 32u << 20;
 constexpr uint32_t kBlobBytesMax = 64u << 10;
 
@@ -73,24 +66,16 @@ enum class MessageType : uint16_t {
 
 struct MessageHeader {
   uint32_t magic;
-  uint16_t version;  // of this attachment; in kAttachRequest the newest that the trainer speaks
-  uint16_t type;     // MessageType
+  uint16_t version;        // kProtocolVersion
+  uint16_t type;           // MessageType
   uint32_t payload_bytes;  // <= kPayloadBytesMax
-  uint16_t version_min;    // the oldest that the sender speaks
-  uint16_t reserved;       // written as 0, ignored
+  uint32_t reserved;       // written as 0, ignored
 };
 static_assert(sizeof(MessageHeader) == 16);
 
-constexpr MessageHeader MakeHeader(MessageType type, size_t payload_bytes,
-                                   uint16_t version = kVersion) {
-  return {kMagic,      version, static_cast<uint16_t>(type), static_cast<uint32_t>(payload_bytes),
-          kVersionMin, 0};
-}
-
-// The newest version that both this side and the sender of `header` know; 0 when there is none.
-constexpr uint16_t CommonVersion(const MessageHeader& header) {
-  const uint16_t newest = header.version < kVersion ? header.version : kVersion;
-  return newest >= kVersionMin && newest >= header.version_min ? newest : 0;
+constexpr MessageHeader MakeHeader(MessageType type, size_t payload_bytes) {
+  return {kMagic, kProtocolVersion, static_cast<uint16_t>(type),
+          static_cast<uint32_t>(payload_bytes), 0};
 }
 
 // The descriptors sent with kArena, in this order.
@@ -129,9 +114,6 @@ enum class SnapshotMemory : uint32_t {
 };
 constexpr size_t kGpuUuidBytes = 16;
 
-// RunConfig.settings of the run by which a joiner of release 0.2 or 0.3.0 asks for exact weights.
-inline constexpr char kWeightsTransfer[] = "exact weights";
-
 struct AttachRequest {
   std::string client_version;
   std::string run_id;
@@ -150,31 +132,26 @@ struct AttachRequest {
   std::vector<uint64_t> segment_bounds;  // in parameters: 0, …, all of them; strictly ascending
   uint64_t weights_digest_high = 0;  // of the initial weights: client/src/weights/weights_digest.h
   uint64_t weights_digest_low = 0;
-  // 1: initial weights are not compared. 2: the same, and AttachReply::founder numbers the
-  // founders. 3: the daemons copy those of one founder to the others (control_page::CopyTask).
+  // 1: initial weights are not compared. 3: the daemons copy those of one founder to the others
+  // (control_page::CopyTask).
   uint32_t allow_different_init = 0;
   uint64_t start_round = 0;  // the first round is start_round + 1
   // Settings of this replica alone.
   uint64_t start_timeout_ms = 600000;
   uint32_t slots = 3;
-  uint32_t joins = 0;  // 1: joins a run that has started; its own weights do not matter
-  // Part of RunConfig. This and the next fields are written only as far as they are set, because
-  // older daemons do not know them.
-  uint32_t replicas_max = 0;
-  // The memory that the trainer asks for. A daemon that does not know the field offers kHost.
+  uint32_t joins = 0;         // 1: joins a run that has started; its own weights do not matter
+  uint32_t replicas_max = 0;  // part of RunConfig
   SnapshotMemory snapshot_memory = SnapshotMemory::kHost;
-  std::string gpu_uuid;  // kCuda: the kGpuUuidBytes bytes of cuDeviceGetUuid; otherwise not written
+  std::string gpu_uuid;  // kCuda: the kGpuUuidBytes bytes of cuDeviceGetUuid; otherwise empty
   uint32_t weights_on_gpu = 0;  // 1: the trainer's weights are on a GPU; for people only
   uint32_t peers = 1;           // part of RunConfig
   // 1: the trainer has given no round deadline, so this replica's waits go on while data moves.
   uint32_t follows_progress = 0;
 
-  // 1: the trainer tells its steps. Only then are the following fields written. The first four are
-  // part of RunConfig.
+  // 1: the trainer tells its steps. This and the next two fields are part of RunConfig.
   uint32_t counts_steps = 0;
   std::string settings;
   uint32_t is_transfer = 0;
-  uint64_t guest = 0;
   uint64_t step = 0;  // of the trainer's weights
   // Of a trainer that returns with weights that it has trained: the lineage in which it last mixed,
   // or kOwnLineage, and its step at that time. Otherwise 0.
@@ -183,12 +160,8 @@ struct AttachRequest {
 
   // Part of RunConfig; if it is not 0, segment_bounds are those of one fragment.
   uint32_t fragments = 0;
-  // 1: the wire is mod8 or mod4, and its reach allows for sites. Written only if it is not 0.
-  uint32_t reaches_sites = 0;
-  // Of `step`, this many were not taken with the run. Written only if it is not 0.
-  uint64_t outside_steps = 0;
-  // 1: the trainer heeds PullHalvings. Written only if it is not 0.
-  uint32_t knows_shares = 0;
+  uint64_t outside_steps = 0;  // of `step`, this many were not taken with the run
+  uint32_t takes_shares = 0;   // 1: the trainer heeds PullHalvings
 };
 
 // The payload of kArena. The trainer compares the sizes with the layout that it has computed, and
@@ -210,7 +183,7 @@ enum class ReplyCode : uint32_t {
   kTooLate = 4,       // the run has started without this replica
   kLimit = 5,         // the daemon has reached a limit: replicas, segments, bytes
   kStartTimeout = 6,  // not all founders have attached in time
-  kVersion = 7,       // there is no version of the protocol that both know
+  kVersion = 7,       // the trainer has another kProtocolVersion
   kUnavailable = 8,   // the daemon stops
   kNoRun = 9,         // a join: the daemon does not know the run, or no replica of it is left
 };
@@ -218,9 +191,6 @@ enum class ReplyCode : uint32_t {
 struct AttachReply {
   ReplyCode code = ReplyCode::kOk;
   std::string message;  // for people: the reason, and what to do; empty when kOk
-  // For allow_different_init = 2 only, because older trainers do not know the field: the number of
-  // this founder, from 1 on; 0 for a replica that joins.
-  uint32_t founder = 0;
 };
 
 std::string Encode(const AttachRequest& request);
@@ -262,33 +232,21 @@ inline std::string Encode(const AttachRequest& request) {
   out.U64(request.start_timeout_ms);
   out.U32(request.slots);
   out.U32(request.joins);
-  const bool asks_for_gpu = request.snapshot_memory != SnapshotMemory::kHost;
-  const bool writes_outside = request.outside_steps != 0 || request.knows_shares != 0;
-  const bool writes_sites = request.reaches_sites != 0 || writes_outside;
-  const bool writes_fragments = request.fragments != 0 || writes_sites;
-  const bool writes_steps = request.counts_steps != 0 || writes_fragments;
-  const bool writes_progress = request.follows_progress != 0 || writes_steps;
-  const bool writes_peers = request.peers != 1 || writes_progress;
-  const bool writes_on_gpu = request.weights_on_gpu != 0 || writes_peers;
-  const bool writes_memory = asks_for_gpu || writes_on_gpu;
-  if (request.replicas_max != 0 || writes_memory) out.U32(request.replicas_max);
-  if (writes_memory) out.U32(static_cast<uint32_t>(request.snapshot_memory));
-  if (asks_for_gpu) out.Text(request.gpu_uuid);
-  if (writes_on_gpu) out.U32(request.weights_on_gpu);
-  if (writes_peers) out.U32(request.peers);
-  if (writes_progress) out.U32(request.follows_progress);
-  if (writes_steps) out.U32(request.counts_steps);
-  if (request.counts_steps != 0) {
-    out.Text(request.settings);
-    out.U32(request.is_transfer);
-    for (uint64_t word : {request.guest, request.step, request.lineage, request.shared_step}) {
-      out.U64(word);
-    }
-  }
-  if (writes_fragments) out.U32(request.fragments);
-  if (writes_sites) out.U32(request.reaches_sites);
-  if (writes_outside) out.U64(request.outside_steps);
-  if (request.knows_shares != 0) out.U32(request.knows_shares);
+  out.U32(request.replicas_max);
+  out.U32(static_cast<uint32_t>(request.snapshot_memory));
+  out.Text(request.gpu_uuid);
+  out.U32(request.weights_on_gpu);
+  out.U32(request.peers);
+  out.U32(request.follows_progress);
+  out.U32(request.counts_steps);
+  out.Text(request.settings);
+  out.U32(request.is_transfer);
+  out.U64(request.step);
+  out.U64(request.lineage);
+  out.U64(request.shared_step);
+  out.U32(request.fragments);
+  out.U64(request.outside_steps);
+  out.U32(request.takes_shares);
   return out.Take();
 }
 
@@ -327,26 +285,22 @@ inline bool Decode(std::string_view payload, AttachRequest* request) {
   request->start_timeout_ms = in.U64();
   request->slots = in.U32();
   request->joins = in.U32();
-  request->replicas_max = in.AtEnd() ? 0 : in.U32();
-  request->snapshot_memory =
-      in.AtEnd() ? SnapshotMemory::kHost : static_cast<SnapshotMemory>(in.U32());
+  request->replicas_max = in.U32();
+  request->snapshot_memory = static_cast<SnapshotMemory>(in.U32());
+  request->gpu_uuid = in.Text();
+  request->weights_on_gpu = in.U32();
+  request->peers = in.U32();
+  request->follows_progress = in.U32();
+  request->counts_steps = in.U32();
+  request->settings = in.Text();
+  request->is_transfer = in.U32();
+  request->step = in.U64();
+  request->lineage = in.U64();
+  request->shared_step = in.U64();
+  request->fragments = in.U32();
+  request->outside_steps = in.U64();
+  request->takes_shares = in.U32();
   const bool on_gpu = request->snapshot_memory == SnapshotMemory::kCuda;
-  request->gpu_uuid = on_gpu ? in.Text() : "";
-  request->weights_on_gpu = in.AtEnd() ? 0 : in.U32();
-  request->peers = in.AtEnd() ? 1 : in.U32();
-  request->follows_progress = in.AtEnd() ? 0 : in.U32();
-  request->counts_steps = in.AtEnd() ? 0 : in.U32();
-  const bool counts = request->counts_steps != 0;
-  request->settings = counts ? in.Text() : "";
-  request->is_transfer = counts ? in.U32() : 0;
-  for (uint64_t* word :
-       {&request->guest, &request->step, &request->lineage, &request->shared_step}) {
-    *word = counts ? in.U64() : 0;
-  }
-  request->fragments = in.AtEnd() ? 0 : in.U32();
-  request->reaches_sites = in.AtEnd() ? 0 : in.U32();
-  request->outside_steps = in.AtEnd() ? 0 : in.U64();
-  request->knows_shares = in.AtEnd() ? 0 : in.U32();
   const auto within = [](auto value, auto last) {
     return static_cast<uint32_t>(value) >= 1 &&
            static_cast<uint32_t>(value) <= static_cast<uint32_t>(last);
@@ -385,19 +339,14 @@ inline std::string Encode(const AttachReply& reply) {
   ByteWriter out;
   out.U32(static_cast<uint32_t>(reply.code));
   out.Text(reply.message);
-  if (reply.founder != 0) out.U32(reply.founder);
   return out.Take();
 }
 
 inline bool Decode(std::string_view payload, AttachReply* reply) {
   ByteReader in(payload);
-  const uint32_t code = in.U32();
-  // A newer daemon may send codes that this version does not know.
-  const bool known = code <= static_cast<uint32_t>(ReplyCode::kNoRun);
-  reply->code = known ? static_cast<ReplyCode>(code) : ReplyCode::kInvalid;
+  reply->code = static_cast<ReplyCode>(in.U32());
   reply->message = in.Text();
-  reply->founder = in.AtEnd() ? 0 : in.U32();
-  return in.ok();
+  return in.ok() && reply->code <= ReplyCode::kNoRun;
 }
 
 }  // namespace weightmesh::attach

@@ -22,7 +22,6 @@
 namespace weightmesh::control_page {
 
 constexpr uint32_t kMagic = 0x31434d57;  // "WMC1"
-constexpr uint32_t kVersion = 5;
 
 constexpr uint32_t kSlotsMax = 8;
 constexpr uint32_t kSlotsDefault = 3;
@@ -55,7 +54,7 @@ enum class CommandKind : uint32_t {
   // consensus distance is at most `distance_bits`.
   kAgree = 6,
   // Before each round of an agreement, and after the last one: the trainer waits until the daemon
-  // has raised `meetings`, which takes about a round. Only if `answers_meetings` is 1.
+  // has raised `meetings`, which takes about a round.
   kMeet = 7,
   kCopyTaskDone = 8,  // `round` is the word `copy_task`
   // Instead of kMixed, if `tree_delivery` has repeats left: nothing of `round` is mixed yet. The
@@ -80,15 +79,14 @@ constexpr CopyTask CopyTaskOf(uint64_t word) { return static_cast<CopyTask>(word
 
 struct Command {
   uint64_t round;
-  uint32_t kind;      // CommandKind
-  uint32_t slot;      // kPublish; kAgree, kMeet: 1 for the first of an agreement, then 0
-  uint64_t reserved;  // no part of the command (run_scalars.h); older trainers write a time here
+  uint32_t kind;  // CommandKind
+  uint32_t slot;  // kPublish; kAgree, kMeet: 1 for the first of an agreement, then 0
   // kAgree: a double, the largest consensus distance to stop at; infinity: any. kPublish:
   // kWithheld, or the most peers of this round << kPeersShift. kMeet: ConsensusRequestWord
   // (exact_mean.h). 0 otherwise.
   uint64_t distance_bits;
 };
-static_assert(sizeof(Command) == 32);
+static_assert(sizeof(Command) == 24);
 constexpr uint64_t kWithheld = 1;  // in a run that counts steps: nobody may read the snapshot
 constexpr int kPeersShift = 8;     // in a run with fragments; 0 peers: RunConfig.peers
 
@@ -100,13 +98,20 @@ struct Scalar {
 };
 static_assert(sizeof(Scalar) == 72);
 
+// The run's mean of one Scalar, written by the daemon. run_scalars.h reads and writes it.
+struct RunScalar {
+  std::atomic<uint64_t> key;  // a hash of its name; 0: the row is empty
+  std::atomic<uint64_t> value_bits;
+  std::atomic<uint64_t> replicas;
+};
+
 // Written by the daemon when it freezes a round; valid for the round in collected_round.
 struct CollectedSegment {
   uint32_t delivered;     // 1: inbox buffer `buffer` holds a segment to verify and mix
   uint32_t outcome;       // Outcome, when not delivered
   uint32_t buffer;        // below ArenaLayout::inbox_buffers
-  uint8_t source_site;    // SourceSite; older daemons leave it 0
-  PullHalvings halvings;  // 0 for a trainer without AttachRequest::knows_shares
+  uint8_t source_site;    // SourceSite
+  PullHalvings halvings;  // 0 for a trainer without AttachRequest::takes_shares
   uint64_t source_round;  // round of the delivered snapshot
   uint64_t source_high;   // replica_id of its publisher: part of the checksums' key
   uint64_t source_low;
@@ -124,14 +129,9 @@ static_assert(sizeof(MixedSegment) == 16);
 struct alignas(64) ControlPage {
   // Written by the daemon before the trainer sees the page; constant.
   uint32_t magic;
-  uint32_t version;
   uint32_t segments;
   uint32_t slots;
   uint64_t page_bytes;
-  uint32_t answers_meetings;      // 1; older daemons do not know kMeet, and leave it 0
-  uint32_t copies_first_weights;  // 1; older daemons do not know CopyTask, and leave it 0
-  uint32_t has_step_page;         // 1: the run counts steps; older daemons leave it 0
-  uint32_t has_side_runs;         // 1; older daemons leave it 0, and the next four words, too
 
   // Daemon -> trainer, for transfers and for the exact mean.
   std::atomic<uint64_t> donor;  // while the replica joins: one that has the weights, to invite
@@ -154,8 +154,7 @@ struct alignas(64) ControlPage {
   // 1: the replica stood still while the run continued. The daemon ends the attachment, and the
   // trainer joins the run again at once.
   std::atomic<uint64_t> rejoins;
-  // A double: the mixing weight of each pull of collected_round. Older daemons leave it 0, which
-  // means RunConfig.alpha.
+  // A double: the mixing weight of each pull of collected_round. 0 means RunConfig.alpha.
   std::atomic<uint64_t> alpha_bits;
   std::atomic<uint64_t> meetings;   // how many kMeet the daemon has answered
   std::atomic<uint64_t> deferrals;  // how many kCollect it has deferred
@@ -167,16 +166,15 @@ struct alignas(64) ControlPage {
       64) std::atomic<uint64_t> commands_posted;  // count; the next goes to index % kCommandsMax
   std::atomic<uint64_t> slot_wanted;              // 1: ring the trainer when a slot becomes free
   std::atomic<uint64_t> scalar_count;
-  // Daemon -> trainer: TreeDeliveryWord (exact_mean.h) of collected_round. Older daemons leave it
-  // 0.
+  // Daemon -> trainer: TreeDeliveryWord (exact_mean.h) of collected_round.
   std::atomic<uint64_t> tree_delivery;
-  // Daemon -> trainer, as in daemon/core/consensus/staleness_tracker.h. Older daemons leave them 0.
+  // Daemon -> trainer, as in daemon/core/consensus/staleness_tracker.h.
   std::atomic<uint32_t> is_outdated;
   std::atomic<uint32_t> is_apart;
-  // Trainer -> daemon, before kPublish and kMeet. Older trainers leave them 0.
+  // Trainer -> daemon, before kPublish and kMeet.
   std::atomic<uint64_t> stop;           // the step at which the trainer's loop ends; 0: unknown
   std::atomic<uint32_t> meeting_terms;  // ConsensusWaitWord (exact_mean.h)
-  // Daemon -> trainer, before `meetings`. Older daemons leave them 0.
+  // Daemon -> trainer, before `meetings`.
   std::atomic<uint32_t> meeting_result;  // ConsensusOutcomeWord
   std::atomic<uint64_t> agreed_step;     // of the mean; 0: each replica keeps its own
 
@@ -199,17 +197,16 @@ struct alignas(64) ControlPage {
 
   alignas(64) Command commands[kCommandsMax];
   alignas(64) Scalar scalars[kScalarsMax];
+  alignas(64) RunScalar run_scalars[kScalarsMax];
+
+  // Daemon -> trainer: an operator's newest request, as steering.h reads and writes it.
+  std::atomic<uint64_t> request;         // its ticket << 1, and 1 if it is a stop
+  std::atomic<uint64_t> waiting_ticket;  // that of a stop that may wait for the next save, or 0
+  // The trainer's own note that it has sent a report. A reconnection brings a new page without it.
+  std::atomic<uint64_t> has_reported;
 };
 
 static_assert(std::atomic<uint64_t>::is_always_lock_free && sizeof(std::atomic<uint64_t>) == 8);
-static_assert(offsetof(ControlPage, next_round) == 64);
-static_assert(offsetof(ControlPage, agreed_at) == 128);
-static_assert(offsetof(ControlPage, commands_posted) == 192);
-static_assert(offsetof(ControlPage, commands_taken) == 256);
-static_assert(offsetof(ControlPage, slot_words) == 320);
-static_assert(offsetof(ControlPage, commands) == 384);
-static_assert(offsetof(ControlPage, scalars) == 2432);
-static_assert(sizeof(ControlPage) == 3584);
 
 // The tables follow the page: CollectedSegment[rows], then MixedSegment[rows]. Each pull of a round
 // has a row: that of a segment from its nth peer (from 0) is nth × segments + segment.

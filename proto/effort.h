@@ -33,10 +33,9 @@ struct Effort {
   double encoding_steps = 0;
   double cap_steps = 0;
 
-  // A *consensus* is an exact average of all replicas. Libraries up to release 0.6 leave these 0.
-  uint64_t reports_consensus = 0;  // 1: the next two fields are valid
-  uint64_t is_in_consensus = 0;    // at this moment
-  double consensus_seconds = 0;    // a part of collective_seconds
+  // A *consensus* is an exact average of all replicas.
+  uint64_t is_in_consensus = 0;  // at this moment
+  double consensus_seconds = 0;  // a part of collective_seconds
 };
 
 }  // namespace weightmesh::steering

@@ -16,10 +16,10 @@ namespace weightmesh {
 
 // How a trainer wants to agree with the others.
 enum class ConsensusWay : uint8_t {
-  kGossip = 0,   // by ordinary gossip, until they are close. Older trainers know nothing else.
+  kGossip = 0,   // by ordinary gossip, until they are close.
   kTree = 1,     // by the tree, if all others can
   kBarrier = 2,  // it only needs to know that all have begun, and averages by other means
-  kReceive = 3,  // as kTree, but its weights are too old to count. Not for older daemons.
+  kReceive = 3,  // as kTree, but its weights are too old to count.
 };
 
 // The argument of kMeet, in Command::distance_bits: the way in bits 0 and 1, and the low 62 bits of
@@ -34,7 +34,7 @@ constexpr uint64_t DigestOfRequest(uint64_t word) { return word >> 2; }
 // How long the trainer's present call waits for the other replicas. In ControlPage::meeting_terms,
 // the three flags are bits 0 to 2, and the time begins at bit 4.
 struct ConsensusWait {
-  uint32_t patience_ms = 0;   // below 2^28. 0: the call needs all replicas, as in older trainers
+  uint32_t patience_ms = 0;   // below 2^28. 0: the call needs all replicas
   bool is_hard = false;       // the user has given that time, so the daemon must not extend it
   bool is_repeat = false;     // the weights are still the result of the last call
   bool is_untrained = false;  // the step is 0, which the first meeting gives as 1
@@ -52,7 +52,7 @@ constexpr ConsensusWait ConsensusWaitOfWord(uint32_t word) {
 
 // What the daemon tells the trainer about its call.
 enum class ConsensusState : uint8_t {
-  kUnknown = 0,   // the daemon is of an earlier release
+  kUnknown = 0,   // the daemon has not answered
   kOfAll = 1,     // the consensus is one of all replicas
   kOfSome = 2,    // the daemon will end the wait, or has ended it without some replicas
   kAllEqual = 3,  // all members repeat their last call, so no weights move

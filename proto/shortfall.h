@@ -112,7 +112,7 @@ inline std::string DescribeShortfall(const Shortfall& shortfall, uint64_t round_
              "the others have no free slot, or a daemon has reached a limit, which its log names. "
              "Raise the option slots, or that limit";
   }
-  return share + "weightmeshctl stats says why";  // a cause of a later release
+  return share + "weightmeshctl stats says why";
 }
 
 }  // namespace weightmesh

@@ -2,15 +2,10 @@
 // trainer answers. The daemon writes the newest request into the *control page*, their shared
 // memory, where the trainer polls for it. The trainer sends a Report over its socket.
 //
-// Older releases refuse a control page of another size. So the request uses spare words: the field
-// `reserved` of those entries in the page's ring of commands that run_scalars.h leaves free. An
-// older daemon leaves them 0, and would refuse a report. An older trainer overwrites them, and
-// never reads them.
-//
-// The daemon calls Put whenever the request changes. The trainer calls Get between its steps. When
-// it sees a new ticket it writes a checkpoint, and sends a Report with that ticket in `answered`.
-// It also reports without a request, with its progress, but only if takes_reports(). A script may
-// write checkpoints of its *own*, with its optimizer and data position, besides weightmesh's.
+// The daemon calls PutRequest whenever the request changes. The trainer calls GetRequest between
+// its steps. When it sees a new ticket it writes a checkpoint, and sends a Report with that ticket
+// in `answered`. It also reports without a request, with its progress. A script may write
+// checkpoints of its *own*, with its optimizer and data position, besides weightmesh's.
 #pragma once
 
 #include <atomic>
@@ -40,52 +35,19 @@ struct Request {
   friend bool operator==(const Request&, const Request&) = default;
 };
 
-// Reads and writes the request in the control page, without a lock.
-class RequestWords {
- public:
-  // `page` must outlive this.
-  explicit RequestWords(control_page::ControlPage* page) : page_(page) {}
+// For the daemon. Neither side needs a lock.
+inline void PutRequest(Request request, control_page::ControlPage* page) {
+  // This word comes first, so that a trainer never takes a waiting stop for a plain one.
+  page->waiting_ticket.store(request.at_next_save ? request.ticket : 0);
+  page->request.store((request.ticket << 1) | (request.stops ? 1 : 0));
+}
 
-  // For the daemon.
-  void Put(Request request) {
-    // This word comes first, so that a trainer never takes a waiting stop for a plain one.
-    Word(kWaitingTicket).store(request.at_next_save ? request.ticket : 0);
-    Word(kRequest).store((request.ticket << 1) | (request.stops ? 1 : 0));
-    Word(kTakesReports).store(1);
-  }
-  // The rest is for the trainer.
-  Request Get() const {
-    const uint64_t word = Word(kRequest).load();
-    const bool stops = (word & 1) != 0;
-    const uint64_t ticket = word >> 1;
-    const bool at_next_save = stops && Word(kWaitingTicket).load() == ticket;
-    return {ticket, stops, at_next_save};
-  }
-  // Whether the daemon is new enough to accept a Report.
-  bool takes_reports() const { return Word(kTakesReports).load() == 1; }
-
-  // The trainer notes here that it has sent a report. After a reconnection the page is new, and the
-  // missing note makes it report again.
-  void NoteReport() { Word(kHasReport).store(1); }
-  bool has_report() const { return Word(kHasReport).load() == 1; }
-
- private:
-  enum Index : uint8_t {
-    // The indexes of the entries. The script's metrics (*scalars*) take three words each before
-    // these.
-    kTakesReports = 3 * control_page::kScalarsMax,  // the first word after the table of scalars
-    kRequest,                                       // the ticket, and below it one bit for `stops`
-    kHasReport,
-    kWaitingTicket  // the ticket of a stop with at_next_save, or 0
-  };
-  static_assert(kWaitingTicket < control_page::kCommandsMax);
-
-  std::atomic_ref<uint64_t> Word(Index index) const {
-    return std::atomic_ref<uint64_t>(page_->commands[index].reserved);
-  }
-
-  control_page::ControlPage* page_;
-};
+inline Request GetRequest(const control_page::ControlPage& page) {
+  const uint64_t word = page.request.load();
+  const bool stops = (word & 1) != 0;
+  const uint64_t ticket = word >> 1;
+  return {ticket, stops, stops && page.waiting_ticket.load() == ticket};
+}
 
 // The payload of kTrainerReport. It replaces the trainer's earlier reports.
 struct Report {
@@ -130,13 +92,10 @@ inline bool Decode(std::string_view payload, Report* report) {
   report->step = in.U64();
   report->age_ms = in.U64();
   report->error = in.Text();
-  // Older trainers end here. Another release's Effort may be shorter or longer than this one's.
-  if (!in.AtEnd()) in.Text().copy(reinterpret_cast<char*>(&report->effort), sizeof report->effort);
-  if (!in.AtEnd()) {
-    const bool is_set = in.U32() != 0;
-    const uint64_t step = in.U64();
-    if (is_set) report->resume_step = step;
-  }
+  in.Text().copy(reinterpret_cast<char*>(&report->effort), sizeof report->effort);
+  const bool has_resume_step = in.U32() != 0;
+  const uint64_t resume_step = in.U64();
+  if (has_resume_step) report->resume_step = resume_step;
   return in.ok();
 }
 

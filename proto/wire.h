@@ -35,8 +35,7 @@ constexpr uint64_t kChunkAcknowledged = kFirstWeights - 2;
 // that the reader takes, and that of the data is their number.
 constexpr uint64_t kDatagram = kFirstWeights - 3;
 
-// A bit of PullRequestFrame::remaining_ms. Earlier releases never set it, and read it as a long
-// time.
+// A bit of PullRequestFrame::remaining_ms. The reader accepts the data in pieces.
 constexpr uint32_t kTakesPush = uint32_t{1} << 31;
 
 // Active-message ids; also FrameHeader::type.

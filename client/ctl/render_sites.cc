@@ -25,7 +25,7 @@ struct SiteTotals {
   double to_other_sites = 0;
 };
 
-// 0 is shown as a dash, because it may only mean that the daemon is too old to count.
+// 0 is shown as a dash.
 std::string BytesOrDash(double bytes) { return bytes > 0 ? FormatBytes(bytes) : "-"; }
 
 }  // namespace

@@ -140,7 +140,7 @@ Spans JoinEvents(const DaemonTrace& trace) {
         sends.End(event, /*failed=*/!event.result().empty());
         break;
       default:
-        break;  // of a later release
+        break;
     }
   }
   spans.rounds = rounds.EndAll(trace.end_ns);

@@ -21,7 +21,7 @@ std::string FormatShare(uint64_t part, uint64_t whole);
 std::string FormatNumber(double value);
 
 // The name without its prefix, in lower case: "hash_cycle" for SCHEDULE_HASH_CYCLE. "unknown" for
-// an empty name, which stands for a value of a later release.
+// an empty name.
 std::string EnumWord(const std::string& name, const std::string& prefix);
 
 // The median, interpolated linearly inside its bucket; 0 for an empty histogram.

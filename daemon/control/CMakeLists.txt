@@ -65,3 +65,5 @@ target_link_libraries(weightmesh_control PUBLIC
   absl::flat_hash_set
 )
 target_precompile_headers(weightmesh_control REUSE_FROM weightmesh_grpc_pch)
+set_source_files_properties(peer/protocol_version.cc PROPERTIES
+  COMPILE_DEFINITIONS WEIGHTMESH_VERSION="${PROJECT_VERSION}" SKIP_PRECOMPILE_HEADERS ON)

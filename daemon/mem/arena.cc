@@ -16,12 +16,8 @@ namespace {
 void InitialisePage(std::byte* memory, const ArenaLayout& layout) {
   auto* page = new (memory) control_page::ControlPage();
   page->magic = control_page::kMagic;
-  page->version = control_page::kVersion;
   page->segments = static_cast<uint32_t>(layout.segments.size());
   page->slots = layout.slots;
-  page->answers_meetings = 1;
-  page->copies_first_weights = 1;
-  page->has_side_runs = 1;
   page->page_bytes = control_page::ControlPageBytes(layout.rows());
   for (uint32_t slot = 0; slot < layout.slots; ++slot) {
     page->slot_words[slot].store(control_page::SlotWord(0, control_page::SlotState::kReadable),
@@ -66,7 +62,6 @@ absl::StatusOr<std::unique_ptr<Arena>> Arena::Create(const ArenaSpec& spec, Devi
   if (spec.counts_steps) {
     std::byte* const place = arena->control() + control_page::StepPageOffset(arena->layout_.rows());
     arena->step_page_ = new (place) control_page::StepPage();
-    arena->page()->has_step_page = 1;
   }
   return arena;
 }

@@ -50,13 +50,10 @@ FoundingRecord ToFoundingRecord(const attach::AttachRequest& request, const Sche
   record.config.counts_steps = request.counts_steps != 0;
   record.config.settings = request.settings;
   record.config.is_transfer = request.is_transfer != 0;
-  record.config.invitee = request.guest;
   record.config.fragments = request.fragments;
   record.schema_digest = schema.digest;
   if (request.allow_different_init == 0) {
     record.weights_digest = {request.weights_digest_high, request.weights_digest_low};
-  } else if (request.allow_different_init == 2) {
-    record.weights_digest = kWeightsOfFirst;
   } else if (request.allow_different_init == 3) {
     record.weights_digest = kWeightsCopied;
   }
@@ -112,8 +109,7 @@ absl::StatusOr<AttachRequested> ToAttachRequested(AttachId attach,
   event.start_timeout = start_timeout;
   event.joins = request.joins != 0;
   event.follows_progress = request.follows_progress != 0;
-  event.knows_sites = !IsModulo(request.wire) || request.reaches_sites != 0;
-  event.knows_shares = request.knows_shares != 0;
+  event.takes_shares = request.takes_shares != 0;
   event.step = request.step;
   event.lineage = request.lineage;
   event.shared_step = request.shared_step;

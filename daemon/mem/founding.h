@@ -16,7 +16,7 @@ constexpr size_t kReplicaNameBytesMax = 255;
 constexpr absl::Duration kStartTimeoutMax = absl::Hours(24 * 7);
 
 // The founding record of `request`. The digest of the weights is zero if they may differ,
-// and kWeightsOfFirst if the trainers make them equal after the start.
+// and kWeightsCopied if the daemons copy those of one founder.
 // REQUIRES: `schema` was made from `request`.
 FoundingRecord ToFoundingRecord(const attach::AttachRequest& request, const Schema& schema);
 

@@ -33,7 +33,7 @@ void PageWriter::Update(const UpdatePage& update) {
     }
   }
   control_page::ControlPage* const page = arena_->page();
-  steering::RequestWords(page).Put(update.request);
+  steering::PutRequest(update.request, page);
   page->publish_wait_us.store(CeilMicroseconds(update.publish_wait), std::memory_order_release);
   page->collect_wait_us.store(CeilMicroseconds(update.collect_wait), std::memory_order_release);
   page->view_replicas.store(update.view_replicas, std::memory_order_release);

@@ -221,6 +221,7 @@ absl::Status Node::Impl::Open() {
       config_.advertise_address().empty() ? server_->address() : config_.advertise_address();
 
   AttachServerOptions attach_options;
+  attach_options.release = self_.version;
   attach_options.socket_path = config_.attach_socket();
   if (!config_.attach_group().empty()) {
     absl::StatusOr<AttachGroup> group = FindAttachGroup(config_.attach_group());

@@ -31,7 +31,7 @@ wire::WithRecord<wire::PullRequestFrame> MakeRequestFrame(uint64_t token,
   frame.newest_round = Value(request.newest_round);
   frame.segment = Value(request.segment);
   // The top bit of the time says that the data may be *pushed*: sent in pieces, without a
-  // rendezvous. Earlier releases read it as a long time.
+  // rendezvous.
   frame.remaining_ms =
       std::min(request.remaining_ms, ~wire::kTakesPush) | (takes_push ? wire::kTakesPush : 0);
   return {frame, request.record};

@@ -1,7 +1,7 @@
 # Debian packages: `cmake --build build/release --target package` writes them to build/release/packages.
 #
 #   weightmesh          weightmeshd, weightmeshctl and the system service
-#   libweightmesh0      the client library
+#   libweightmesh1      the client library
 #   libweightmesh-dev   its headers, and files for find_package and pkg-config
 #
 # Parts of packages are components of the installation. `cmake --install` leaves out the component "service",
@@ -65,7 +65,7 @@ install(FILES ${CMAKE_SOURCE_DIR}/proto/weightmesh/v1/daemon_config.proto
 # Every package has its changelog and copyright.
 configure_file(changelog.in changelog @ONLY)
 execute_process(COMMAND ${WEIGHTMESH_GZIP} -9nc ${manual}/changelog OUTPUT_FILE ${manual}/changelog.gz)
-foreach(part service:weightmesh library:libweightmesh0 development:libweightmesh-dev)
+foreach(part service:weightmesh library:libweightmesh1 development:libweightmesh-dev)
   string(REGEX MATCH "(.*):(.*)" part ${part})
   install(FILES copyright ${manual}/changelog.gz DESTINATION ${CMAKE_INSTALL_DATADIR}/doc/${CMAKE_MATCH_2}
           COMPONENT ${CMAKE_MATCH_1} EXCLUDE_FROM_ALL)
@@ -105,16 +105,16 @@ set(CPACK_DEBIAN_WEIGHTMESH_PACKAGE_CONTROL_EXTRA
 set(CPACK_COMPONENT_LIBRARY_DESCRIPTION "gossip of weights between training machines: library
 The library by which a trainer takes part in a mesh. It needs the daemon of
 the package weightmesh on the same machine; without it trainers train alone.")
-set(CPACK_DEBIAN_LIBRARY_PACKAGE_NAME libweightmesh0)
+set(CPACK_DEBIAN_LIBRARY_PACKAGE_NAME libweightmesh1)
 set(CPACK_DEBIAN_LIBRARY_PACKAGE_SECTION libs)
-file(CONFIGURE OUTPUT shlibs CONTENT "libweightmesh 0 libweightmesh0 (>= ${PROJECT_VERSION})\n")
+file(CONFIGURE OUTPUT shlibs CONTENT "libweightmesh 1 libweightmesh1 (>= ${PROJECT_VERSION})\n")
 set(CPACK_DEBIAN_LIBRARY_PACKAGE_CONTROL_EXTRA ${CMAKE_CURRENT_BINARY_DIR}/shlibs)
 
 set(CPACK_COMPONENT_DEVELOPMENT_DESCRIPTION "gossip of weights between training machines: headers
 What a trainer in C or C++ needs to be built with libweightmesh.")
 set(CPACK_DEBIAN_DEVELOPMENT_PACKAGE_NAME libweightmesh-dev)
 set(CPACK_DEBIAN_DEVELOPMENT_PACKAGE_SECTION libdevel)
-set(CPACK_DEBIAN_DEVELOPMENT_PACKAGE_DEPENDS "libweightmesh0 (= ${PROJECT_VERSION})")
+set(CPACK_DEBIAN_DEVELOPMENT_PACKAGE_DEPENDS "libweightmesh1 (= ${PROJECT_VERSION})")
 
 include(CPack)
 cpack_add_component_group(weightmesh)

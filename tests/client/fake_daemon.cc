@@ -148,7 +148,6 @@ void FakeDaemon::MakeArena() {
   snapshots_ = map(layout_.snapshot_memory_bytes, &snapshot_file_);
   page_ = new (control_) ControlPage;
   page_->magic = control_page::kMagic;
-  page_->version = control_page::kVersion;
   page_->segments = static_cast<uint32_t>(segments);
   page_->slots = request_.slots;
   page_->page_bytes = control_page::ControlPageBytes(segments);
@@ -207,7 +206,8 @@ void FakeDaemon::OfferArena() {
 }
 
 void FakeDaemon::Send(MessageType type, const std::string& payload, uint16_t version) {
-  const attach::MessageHeader header = attach::MakeHeader(type, payload.size(), version);
+  attach::MessageHeader header = attach::MakeHeader(type, payload.size());
+  header.version = version;
   SendRaw(std::string(reinterpret_cast<const char*>(&header), sizeof header) + payload);
 }
 

@@ -46,7 +46,7 @@ class FakeDaemon {
   void Accept();      // OfferArena, and then a reply that accepts the trainer
   void OfferArena();  // creates the arena, and waits until the trainer has mapped it
   void Send(attach::MessageType type, const std::string& payload,
-            uint16_t version = attach::kVersion);
+            uint16_t version = kProtocolVersion);
   void SendRaw(const std::string& bytes);
   void HangUp();
   // Writes a segment of `flat`, the whole model of the source, with its checksums into the inbox,

@@ -78,52 +78,16 @@ TEST(Plaintext, IsAllowedOnLoopbackOrByConfiguration) {
   EXPECT_THAT(Said(CheckPlaintext(config)), HasSubstr("DaemonConfig.listen_address"));
 }
 
-TEST(ProtocolVersion, NamesBothAndTheCure) {
-  const absl::Status refused =
-      CheckPeerProtocolVersion(kPeerProtocolVersion + 1, 0, "weightmeshd 9 at h:1");
-  EXPECT_EQ(refused.code(), absl::StatusCode::kFailedPrecondition);
-  EXPECT_EQ(Said(refused),
-            absl::StrCat("weightmeshd 9 at h:1 speaks peer protocol version ",
-                         kPeerProtocolVersion + 1, ", this daemon version ", kPeerProtocolVersion,
-                         "; run the same weightmeshd release on all nodes"));
-}
-
-TEST(ProtocolVersion, TheNewerSideMustKnowTheOlderOnes) {
-  constexpr uint32_t kOurs = kPeerProtocolVersion;
-  const auto good = [](uint32_t theirs, uint32_t theirs_oldest) {
-    return CheckPeerProtocolVersion(theirs, theirs_oldest, "it").ok();
-  };
-  EXPECT_TRUE(good(kOurs, kPeerProtocolVersionOldest));
-  EXPECT_TRUE(good(kOurs, 0)) << "it says nothing of older ones";
-  EXPECT_TRUE(good(kOurs + 5, kOurs));
-  EXPECT_TRUE(good(kOurs + 5, 1));
-  EXPECT_FALSE(good(kOurs + 5, kOurs + 1));
-  EXPECT_TRUE(good(kPeerProtocolVersionOldest, 0));
-  EXPECT_FALSE(good(kPeerProtocolVersionOldest - 1, 0));
-}
-
-TEST(LruCache, ForgetsWhatWasUsedLongestAgo) {
-  LruCache<int> cache(2);
-  int made = 0;
-  const auto make = [&made] { return ++made; };
-  EXPECT_EQ(cache.FindOrMake("a", make), 1);
-  EXPECT_EQ(cache.FindOrMake("b", make), 2);
-  EXPECT_EQ(cache.FindOrMake("a", make), 1);
-  EXPECT_EQ(cache.FindOrMake("c", make), 3);  // removes "b"
-  EXPECT_EQ(cache.size(), 2u);
-  EXPECT_EQ(cache.FindOrMake("a", make), 1);
-  EXPECT_EQ(cache.FindOrMake("b", make), 4);
-}
-
-TEST(LruCache, ATakenEntryIsCreatedAgain) {
-  LruCache<int> cache(2);
-  cache.FindOrMake("a", [] { return 1; });
-  cache.FindOrMake("b", [] { return 2; });
-  EXPECT_EQ(cache.Take("a"), 1);
-  EXPECT_EQ(cache.Take("a"), 0);
-  EXPECT_EQ(cache.size(), 1u);
-  EXPECT_EQ(cache.FindOrMake("a", [] { return 3; }), 3);
-  EXPECT_EQ(cache.FindOrMake("b", [] { return 4; }), 2) << "nothing else went";
+TEST(ProtocolVersion, AnyOtherIsRefusedWithBothReleasesAndTheUpgradeStep) {
+  EXPECT_TRUE(CheckPeerProtocolVersion(kProtocolVersion, "it").ok());
+  for (const uint32_t other : {0, kProtocolVersion - 1, kProtocolVersion + 1}) {
+    const absl::Status refused = CheckPeerProtocolVersion(other, "weightmeshd 9 at h:1");
+    EXPECT_EQ(refused.code(), absl::StatusCode::kFailedPrecondition);
+    EXPECT_THAT(Said(refused), testing::MatchesRegex(absl::StrCat(
+                                   "weightmeshd 9 at h:1 has protocol version ", other,
+                                   ", and weightmeshd [0-9.]+ has version ", kProtocolVersion,
+                                   ". Stop the job, .* and resume")));
+  }
 }
 
 }  // namespace

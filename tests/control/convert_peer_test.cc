@@ -47,9 +47,9 @@ TEST(ConvertPeer, FoundersMayBeLeftOut) {
 
 TEST(ConvertPeer, AShareKeepsItsFieldsAndIsNeverTooSmall) {
   ReplicaInfo sent = testing::SampleSync().runs[0].replicas[0];
-  EXPECT_FALSE(FromProto(ToProto(sent), "letters")->knows_shares);
-  sent.knows_shares = true;
-  EXPECT_TRUE(FromProto(ToProto(sent), "letters")->knows_shares);
+  EXPECT_FALSE(FromProto(ToProto(sent), "letters")->takes_shares);
+  sent.takes_shares = true;
+  EXPECT_TRUE(FromProto(ToProto(sent), "letters")->takes_shares);
   sent.share = {1, 2, Round{3}, 4, 5, Round{6}, 7, 8, 9, true};
   EXPECT_EQ(ToProto(sent.share).ByteSizeLong(), 2 * 10U);
   ExpectSame(ToProto(*FromProto(ToProto(sent), "letters")), ToProto(sent));
@@ -60,7 +60,7 @@ TEST(ConvertPeer, AShareKeepsItsFieldsAndIsNeverTooSmall) {
 TEST(ConvertPeer, SyncKeepsEveryField) {
   const SyncMessage sent = testing::SampleSync();
   const v1::SyncMessage proto = ToProto(sent);
-  EXPECT_EQ(proto.protocol_version(), kPeerProtocolVersion);
+  EXPECT_EQ(proto.protocol_version(), kProtocolVersion);
   const absl::StatusOr<SyncMessage> got = FromProto(proto);
   ASSERT_TRUE(got.ok()) << got.status();
   EXPECT_EQ(got->self.node_id, sent.self.node_id);
@@ -338,7 +338,7 @@ TEST(ConvertPeer, RefusesSettingsThatItDoesNotKnow) {
 TEST(ConvertPeer, GossipKeepsEveryField) {
   const swim::Message sent = testing::SampleGossip();
   const v1::GossipMessage proto = ToProto(sent);
-  EXPECT_EQ(proto.protocol_version(), kPeerProtocolVersion);
+  EXPECT_EQ(proto.protocol_version(), kProtocolVersion);
   const absl::StatusOr<swim::Message> got = FromProto(proto);
   ASSERT_TRUE(got.ok()) << got.status();
   EXPECT_EQ(got->from, sent.from);

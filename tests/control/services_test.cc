@@ -195,7 +195,7 @@ TEST_F(Services, EveryPeerMethodAnswers) {
   grpc::Status status =
       Call([&](auto* c) { return peer_->Sync(c, ToProto(testing::SampleSync()), &sync); });
   ASSERT_TRUE(status.ok()) << status.error_message();
-  EXPECT_EQ(sync.protocol_version(), kPeerProtocolVersion);
+  EXPECT_EQ(sync.protocol_version(), kProtocolVersion);
   EXPECT_EQ(sync.self().node_id().low(), 4u);
   EXPECT_EQ(sync.runs_size(), 2);
 
@@ -215,7 +215,7 @@ TEST_F(Services, EveryPeerMethodAnswers) {
   }
 
   v1::ProbeRequest probe;
-  probe.set_protocol_version(kPeerProtocolVersion);
+  probe.set_protocol_version(kProtocolVersion);
   *probe.mutable_self() = ToProto(testing::SampleNode(0));
   v1::ProbeReply alive;
   status = Call([&](auto* c) { return peer_->Probe(c, probe, &alive); });
@@ -256,11 +256,11 @@ TEST_F(Services, AnotherProtocolVersionIsRefusedBeforeAnythingElse) {
       {Call([&](auto* c) { return peer_->Gossip(c, gossip, &gossip_reply); }), "version 1"},
       {Call([&](auto* c) { return peer_->IndirectProbe(c, indirect, &indirect_reply); }),
        "version 0"}};
-  const std::string ours = absl::StrCat("this daemon version ", kPeerProtocolVersion);
+  const std::string ours = absl::StrCat(" has version ", kProtocolVersion);
   for (const auto& c : cases) {
     EXPECT_EQ(c.status.error_code(), grpc::StatusCode::FAILED_PRECONDITION);
-    EXPECT_THAT(c.status.error_message(), AllOf(HasSubstr(c.theirs), HasSubstr(ours),
-                                                HasSubstr("run the same weightmeshd release")));
+    EXPECT_THAT(c.status.error_message(),
+                AllOf(HasSubstr(c.theirs), HasSubstr(ours), HasSubstr(kUpgradeAdvice)));
   }
   EXPECT_THAT(cases[0].status.error_message(), HasSubstr("weightmeshd 9.9"));
 }
@@ -273,7 +273,7 @@ TEST_F(Services, MalformedMessagesAreRefused) {
   EXPECT_EQ(status.error_code(), grpc::StatusCode::INVALID_ARGUMENT);
   EXPECT_THAT(status.error_message(), HasSubstr("SyncMessage.self: node_id is missing"));
   v1::ProbeRequest probe;
-  probe.set_protocol_version(kPeerProtocolVersion);
+  probe.set_protocol_version(kProtocolVersion);
   v1::ProbeReply probe_reply;
   status = Call([&](auto* c) { return peer_->Probe(c, probe, &probe_reply); });
   EXPECT_EQ(status.error_code(), grpc::StatusCode::INVALID_ARGUMENT);

@@ -57,7 +57,6 @@ TEST(ArenaTest, BeginsWithAControlPageThatDescribesIt) {
   ASSERT_TRUE(arena.ok()) << arena.status();
   const control_page::ControlPage& page = *(*arena)->page();
   EXPECT_EQ(page.magic, control_page::kMagic);
-  EXPECT_EQ(page.version, control_page::kVersion);
   EXPECT_EQ(page.segments, 2u);
   EXPECT_EQ(page.slots, 3u);
   EXPECT_EQ(page.page_bytes, control_page::ControlPageBytes(2));

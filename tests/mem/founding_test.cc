@@ -70,8 +70,8 @@ TEST(FoundingTest, DropsTheWeightsDigestIfWeightsMayDiffer) {
   const absl::StatusOr<AttachRequested> event = Convert(request);
   ASSERT_TRUE(event.ok()) << event.status();
   EXPECT_TRUE(event->founding.weights_digest.IsZero());
-  request.allow_different_init = 2;
-  EXPECT_EQ(Convert(request)->founding.weights_digest, kWeightsOfFirst);
+  request.allow_different_init = 3;
+  EXPECT_EQ(Convert(request)->founding.weights_digest, kWeightsCopied);
 }
 
 TEST(FoundingTest, AsyncHasAStalenessLimit) {

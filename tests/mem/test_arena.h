@@ -30,11 +30,8 @@ class TestArena {
   // Posts a command as a trainer does.
   void Post(control_page::CommandKind kind, uint64_t round, uint32_t slot = 0) {
     const uint64_t posted = page().commands_posted.load();
-    page().commands[posted % control_page::kCommandsMax] = {.round = round,
-                                                            .kind = static_cast<uint32_t>(kind),
-                                                            .slot = slot,
-                                                            .reserved = 0,
-                                                            .distance_bits = 0};
+    page().commands[posted % control_page::kCommandsMax] = {
+        .round = round, .kind = static_cast<uint32_t>(kind), .slot = slot, .distance_bits = 0};
     page().commands_posted.store(posted + 1, std::memory_order_release);
   }
 

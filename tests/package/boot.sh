@@ -35,7 +35,7 @@ copy_packages() {
   cmake --build "$work/outside" >/dev/null
   for k in 1 2; do
     mkdir "$work/node$k/packages"
-    cp "$work"/packages/{weightmesh_,libweightmesh0_}*.deb "$work/next.deb" "$work/node$k/packages"
+    cp "$work"/packages/{weightmesh_,libweightmesh1_}*.deb "$work/next.deb" "$work/node$k/packages"
     cp "$work/outside/outside_trainer" "$work/node$k/usr/local/bin"
   done
 }
@@ -178,9 +178,9 @@ make_machines "$build" "$needed"
 copy_packages
 step "installs them on a running machine, and in an image before its first boot"
 boot 1
-on 1 sh -c 'dpkg -i /packages/weightmesh_*.deb /packages/libweightmesh0_*.deb' >/dev/null 2>&1
+on 1 sh -c 'dpkg -i /packages/weightmesh_*.deb /packages/libweightmesh1_*.deb' >/dev/null 2>&1
 "${nspawn[@]}" --directory="$work/node2" --pipe \
-  sh -c 'dpkg -i /packages/weightmesh_*.deb /packages/libweightmesh0_*.deb' >/dev/null 2>&1
+  sh -c 'dpkg -i /packages/weightmesh_*.deb /packages/libweightmesh1_*.deb' >/dev/null 2>&1
 boot 2
 for k in 1 2; do check_default $k; done
 step "forms a mesh, and trains"

@@ -328,8 +328,6 @@ class Declarations(unittest.TestCase):
             return "prepare_join", _library.PREPARE_JOIN
         if "(*open_state)" in line:
             return "open_state", _library.OPEN_STATE
-        if "(*orthogonalize)" in line:
-            return "orthogonalize", _library.ORTHOGONALIZE
         if "(*touch)" in line:
             return "touch", _library.TOUCH
         kind, name, count = re.fullmatch(r"\s*(.*?) (\w+)(?:\[(\d+)\])?", line).groups()

@@ -122,24 +122,16 @@ TEST_F(AttachServerTest, TellsOfATrainersDeathOnce) {
   });
 }
 
-TEST_F(AttachServerTest, IfNoVersionIsKnownToBothItNamesThemAndTheCure) {
+TEST_F(AttachServerTest, RefusesATrainerOfAnotherVersion) {
   Start();
-  TestTrainer older(path_);
-  ASSERT_TRUE(older.SendBytes(TestTrainer::RequestOf(0, 3, "whatever")));
-  EXPECT_THAT(older.ReceiveReply().message,
-              AllOf(HasSubstr("the trainer version 3;"),
-                    HasSubstr("give the trainer the libweightmesh of the daemon's release")));
-  EXPECT_THAT(handler_.Next(), HasSubstr("version 3"));
-  older.Close();
-
   TestTrainer trainer(path_);
-  ASSERT_TRUE(trainer.SendBytes(TestTrainer::RequestOf(7, 9, "whatever")));
+  ASSERT_TRUE(trainer.SendBytes(TestTrainer::RequestOf(4, "whatever")));
   const attach::AttachReply reply = trainer.ReceiveReply();
   EXPECT_EQ(reply.code, ReplyCode::kVersion);
-  EXPECT_THAT(reply.message, AllOf(HasSubstr("speaks version 4"), HasSubstr("versions 7 to 9"),
-                                   HasSubstr("update the daemon")));
+  EXPECT_THAT(reply.message, AllOf(HasSubstr("this daemon is of release"),
+                                   HasSubstr("the trainer has version 4")));
   EXPECT_FALSE(trainer.Receive().has_value());
-  EXPECT_THAT(handler_.Next(), HasSubstr("versions 7 to 9"));
+  EXPECT_THAT(handler_.Next(), HasSubstr("version 4"));
   // The server still reads what the trainer sends, until that closes.
   EXPECT_TRUE(trainer.SendBytes(std::string(1 << 20, 'x')));
   trainer.Close();

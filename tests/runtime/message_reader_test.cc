@@ -58,8 +58,7 @@ TEST(MessageReaderTest, TellsFaultsApart) {
   header.magic = 0x20544547;  // "GET "
   EXPECT_EQ(FaultOf(header), Fault::kMagic);
   header = GoodHeader(MessageType::kAttachRequest, 1);
-  header.version = attach::kVersion + 2;
-  header.version_min = attach::kVersion + 1;
+  header.version = kProtocolVersion + 1;
   header.payload_bytes = UINT32_MAX;  // may mean something else in that version
   EXPECT_EQ(FaultOf(header), Fault::kVersion);
   EXPECT_EQ(FaultOf(GoodHeader(MessageType::kAttachRequest, attach::kPayloadBytesMax)),
@@ -70,14 +69,9 @@ TEST(MessageReaderTest, TellsFaultsApart) {
   EXPECT_EQ(FaultOf(GoodHeader(MessageType{21}, 1)), Fault::kHeader);
 }
 
-TEST(MessageReaderTest, AcceptsAnotherVersionIfACommonOneExists) {
+TEST(MessageReaderTest, RefusesAnOlderVersionToo) {
   attach::MessageHeader header = GoodHeader(MessageType::kAttachRequest, 1);
-  header.version = attach::kVersion + 5;
-  header.version_min = attach::kVersion;
-  header.reserved = 1;  // may mean something in that version
-  EXPECT_EQ(FaultOf(header), Fault::kNone);
-  header.version = attach::kVersionMin - 1;
-  header.version_min = 0;
+  header.version = kProtocolVersion - 1;
   EXPECT_EQ(FaultOf(header), Fault::kVersion);
 }
 

@@ -48,11 +48,11 @@ class TestTrainer {
   static std::string Frame(attach::MessageType type, const std::string& payload) {
     return Frame(attach::MakeHeader(type, payload.size()), payload);
   }
-  // An attach request of a trainer that knows the protocol versions from `oldest` to `newest`.
-  static std::string RequestOf(uint16_t oldest, uint16_t newest, const std::string& payload) {
+  // An attach request of a trainer with that protocol version.
+  static std::string RequestOf(uint16_t version, const std::string& payload) {
     attach::MessageHeader header =
-        attach::MakeHeader(attach::MessageType::kAttachRequest, payload.size(), newest);
-    header.version_min = oldest;
+        attach::MakeHeader(attach::MessageType::kAttachRequest, payload.size());
+    header.version = version;
     return Frame(header, payload);
   }
 

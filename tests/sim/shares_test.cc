@@ -317,10 +317,10 @@ class SlowDonations : public Observer {
   int count_ = 0;
 };
 
-// A joiner copies the weights from *donors*. Without `knows_shares` it is of an older release, so
+// A joiner copies the weights from *donors*. Without `takes_shares` it is of an older release, so
 // all must return to whole shares.
 TEST(Shares, AJoinerHasFastDonorsAndAnOlderOneEndsTheShares) {
-  for (const bool knows_shares : {true, false}) {
+  for (const bool takes_shares : {true, false}) {
     SimOptions options = OneSlow(/*slower=*/10, /*replicas=*/5);
     options.run.replicas_min = 4;
     SlowDonations donations;
@@ -331,12 +331,12 @@ TEST(Shares, AJoinerHasFastDonorsAndAnOlderOneEndsTheShares) {
     RunRounds(&sim, 20);
     SimTrainer& joiner = sim.AddTrainer(4, 4, [&](TrainerOptions* trainer) {
       trainer->joins = true;
-      trainer->knows_shares = knows_shares;
+      trainer->takes_shares = takes_shares;
     });
     joiner.Start();
     ASSERT_TRUE(sim.RunUntil([&] { return joiner.steps() > 10; }, kLimit));
     EXPECT_EQ(donations.count(), 0);
-    EXPECT_EQ(Seen(&sim).share_period > 1, knows_shares);
+    EXPECT_EQ(Seen(&sim).share_period > 1, takes_shares);
     for (const auto& [round, record] : sim.ledger().rounds()) {
       EXPECT_LE(std::ranges::max(record.reads), 1U) << Value(round);
     }

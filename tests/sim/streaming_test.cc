@@ -151,7 +151,7 @@ TEST(Streaming, OnlyAPauseOfTwoCyclesIsAStandstill) {
 
 // The daemon names a *donor*, the replica that a joiner should ask for its state. It names another
 // one every 5 s, so 16 s show all three survivors.
-TEST(Streaming, AReplicaThatJoinsGetsLivingDonorsInTurnAndCanInviteOne) {
+TEST(Streaming, AReplicaThatJoinsGetsLivingDonorsInTurn) {
   StreamingRun run(/*peers=*/1);
   ASSERT_TRUE(run.RunTo(3));
   run.sim().node(3).Kill();
@@ -167,22 +167,6 @@ TEST(Streaming, AReplicaThatJoinsGetsLivingDonorsInTurnAndCanInviteOne) {
   });
   EXPECT_EQ(donors, (std::set{run.trainer(0).replica().low, run.trainer(1).replica().low,
                               run.trainer(2).replica().low}));
-
-  // The joiner asks replica 1 for its weights by founding a side run for the two of them. That
-  // run's seed must appear at replica 1 alone, as an invitation to send weights and no other state.
-  AttachRequested side = run.Request(kReplicas);
-  side.run_id = "side";
-  RunConfig& config = side.founding.config = {};
-  config.replicas_min = 2;
-  config.counts_steps = config.is_transfer = true;
-  config.settings = attach::kWeightsTransfer;
-  config.invitee = run.trainer(1).replica().low;
-  config.seed = 77;
-  run.Add(kReplicas, side);
-  ASSERT_TRUE(
-      run.Run(absl::Seconds(2), [&] { return run.trainer(1).page().weights_invitation == 77; }));
-  EXPECT_EQ(run.trainer(1).page().invitation, 0U);
-  EXPECT_EQ(run.trainer(0).page().weights_invitation, 0U);
 }
 
 }  // namespace

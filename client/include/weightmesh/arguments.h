@@ -48,18 +48,6 @@ typedef struct weightmesh_tensor {
   uint64_t reserved[4];
 } weightmesh_tensor;
 
-/* Unused. It is the argument of weightmesh_weights.orthogonalize, which is kept for
- * compatibility. */
-typedef struct weightmesh_matrix {
-  size_t struct_size;
-  uint64_t tensor;  /* its number */
-  uint64_t rows;    /* its first extent */
-  uint64_t columns; /* the product of the others */
-  float* weights;   /* weightmesh_weights.data[tensor] */
-  float* outer;     /* its part of the outer buffer, in host memory */
-  double share;
-} weightmesh_matrix;
-
 /* The values of all tensors, in the order of weightmesh_attach. Calls that only publish do not
  * change them. */
 typedef struct weightmesh_weights {
@@ -79,10 +67,6 @@ typedef struct weightmesh_weights {
    * in a step, summed over the trainer's steps so far. For AdamW add rate·weight_decay in each
    * step. Without it the outer step of "auto" multiplies the decay, too. */
   const double* decay;
-  /* Never called: the library orthogonalizes by itself. */
-  void (*orthogonalize)(const weightmesh_matrix* matrix, void* context);
-  void* context;
-
   /* The present learning rate; 0: unknown. If it rises a hundredfold, as at a warm restart, "auto"
    * then does not take the larger moves for a bad batch. */
   double learning_rate;
@@ -120,8 +104,7 @@ typedef struct weightmesh_options {
   const uint64_t* segment_bounds; /* for slices that are not equal: segments + 1 ascending parameter
                                      indices, from 0 to the number of parameters [NULL] */
   uint64_t start_round; /* the first round is start_round + 1; set it to resume a run [0] */
-  /* 1: the initial weights of the replicas may differ. 2: they may differ, and the trainers make
-   * them equal after the start, before they train: see weightmesh_joined.founder.
+  /* 1: the initial weights of the replicas may differ.
    * WEIGHTMESH_COPY_FIRST: the attach replaces them by those of the founder with the lowest
    * replica_name, bit for bit, whatever `wire` is. Equal weights are not transferred. [0] */
   uint32_t allow_different_init;
@@ -181,16 +164,12 @@ typedef struct weightmesh_options {
   /* The same on all replicas of the run. 1: trainers report their step, so that the most trained
    * weights win at a start or a join ("Steps" in weightmesh.h). The fields up to prepare_join need
    * it. With allow_different_init = 1, founders keep their weights unless others have a higher
-   * step; 2 is not allowed. [0] */
+   * step. [0] */
   uint32_t counts_steps;
   /* The same on all replicas. 1: this is a short auxiliary run beside a training run. It starts
    * without a pause and is forgotten soon. To copy data, prefer transfer.h. [0] */
   uint32_t is_transfer;
   uint64_t start_step; /* of the initial weights; may differ between replicas [0] */
-  /* For such an auxiliary run, and the same on all its replicas: invites a replica of another run,
-   * by its weightmesh_totals.id. Until this run starts, that replica finds `seed` in its
-   * weightmesh_totals.invitation. [0: nobody] */
-  uint64_t guest;
   /* The same on all replicas: what else the trainers must agree on, as text of at most 255 bytes. A
    * refusal shows both texts. [""] */
   const char* settings;
@@ -287,9 +266,6 @@ typedef struct weightmesh_streaming {
   /* The values that the library chooses, whatever their fields hold: a sum of weightmesh_choice.
    * It needs local_steps. */
   uint64_t chosen;
-  uint64_t replicas; /* these three have no effect */
-  uint64_t momentum_steps;
-  uint64_t orthogonalizes;
 
   /* A course with "auto" gives these: the length of the run or 0, and the duration of one step. */
   uint64_t run_steps;

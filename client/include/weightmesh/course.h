@@ -154,14 +154,6 @@ WEIGHTMESH_API weightmesh_status weightmesh_course_look(weightmesh_handle* handl
                                                         weightmesh_plan* plan,
                                                         weightmesh_record* record);
 
-/* For a checkpoint that waits for nobody and sends nothing. With `is_shown` the global model takes
- * the place of the weights. Call it with 0 before any other call, which brings them back. It leaves
- * the weights as they are if the replica trains alone, has no exact global model, or has not yet
- * sent the weights of a weightmesh_reset_outer. */
-WEIGHTMESH_API weightmesh_status weightmesh_show_global(weightmesh_handle* handle,
-                                                        const weightmesh_weights* weights,
-                                                        int is_shown);
-
 /* --- The course without a handle ---
  *
  * It has no clock and does no I/O. The caller makes the calls of weightmesh.h, and submits what

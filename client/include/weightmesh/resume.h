@@ -105,10 +105,6 @@ WEIGHTMESH_API weightmesh_status weightmesh_read_global(weightmesh_handle* handl
                                                         uint64_t count, float* to,
                                                         int* is_worth_saving);
 
-/* `awaits` becomes 1 while a joiner trains from rounded weights, and another replica has the exact
- * ones. It should then leave checkpoints to the others, or a resume might prefer its file. */
-WEIGHTMESH_API weightmesh_status weightmesh_awaits_exact(weightmesh_handle* handle, int* awaits);
-
 #ifdef __cplusplus
 }
 #endif

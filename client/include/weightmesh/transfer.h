@@ -71,8 +71,8 @@ typedef struct weightmesh_transfer {
  * checksum. After any other status what was written must not be used, and `message` has the cause,
  * cut to `message_bytes` with its final 0. `message` may be NULL. WEIGHTMESH_INTERRUPTED: a
  * callback has ended the call. WEIGHTMESH_INVALID: an argument is wrong, or a part of this
- * replica has changed during the call. WEIGHTMESH_REFUSED: the replicas do not fit each other, as
- * when one has an earlier release, so another try does not help. */
+ * replica has changed during the call. WEIGHTMESH_REFUSED: the replicas do not fit each other, so
+ * another try does not help. */
 WEIGHTMESH_API weightmesh_status weightmesh_transfer_state(const weightmesh_options* options,
                                                            const weightmesh_transfer* transfer,
                                                            char* message, size_t message_bytes);

@@ -117,8 +117,6 @@ struct Options {
   // How many steps of start_step were not taken with this run. They do not count when the run
   // decides whose weights are the most trained.
   uint64_t outside_steps = 0;
-  // Never called: the library orthogonalizes by itself.
-  std::function<void(const weightmesh_matrix& matrix)> orthogonalize = {};
   // With "auto": a limit for each direction, in Mbit/s. [the whole link]
   double bandwidth_mbit = 0;
   // If no daemon answers at the start, the constructor, Enter and Join throw Error. Otherwise the

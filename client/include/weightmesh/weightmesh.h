@@ -148,7 +148,7 @@ typedef struct weightmesh_totals {
   /* The highest step among the snapshots of the last mixed round, if any arrived; otherwise 0. */
   uint64_t heard_step;
   uint64_t marks[WEIGHTMESH_MARKS]; /* the largest so far; a join replaces them by the run's */
-  uint64_t id;                      /* see options.guest */
+  uint64_t id;                      /* see weightmesh_transfer.guest */
   uint64_t invitation;
   uint64_t lineage; /* see options.lineage */
   uint64_t shared_step;
@@ -220,11 +220,6 @@ typedef struct weightmesh_joined {
   const void* blob;  /* bytes that another trainer passed to weightmesh_set_blob, valid as long as
                         the  handle; NULL: there are none */
   size_t blob_bytes; /* at most WEIGHTMESH_BLOB_BYTES_MAX */
-  /* After a start with allow_different_init = 2: the number of this replica among those that
-   * started the run, from 1 on. To give all of them the weights of number 1, the others fill their
-   * own with NaN, and all call weightmesh_consensus, which replaces NaN by the values of others.
-   * Otherwise 0. */
-  uint64_t founder;
   /* With counts_steps, after a start: a number that is the same on all founders, and differs from
    * start to start. 0 after a join. There `round` is 0 if the replica has kept its weights. */
   uint64_t start_id;
@@ -374,7 +369,7 @@ typedef struct weightmesh_agreement {
  *
  * The n replicas get their exact mean, equal bit for bit, by a tree of about 2 ceil(log2 n) rounds.
  * Each sends about two models. round_deadline_ms does not limit these rounds. If a replica dies
- * meanwhile, the rest begin again. If one has unusable weights or is of an earlier release, they
+ * meanwhile, the rest begin again. If one has unusable weights, they
  * gossip instead, and each round about halves the distance.
  *
  * After WEIGHTMESH_OK every segment was compared, and all weights are finite. The call replaces NaN
@@ -403,8 +398,8 @@ WEIGHTMESH_API weightmesh_status weightmesh_report(weightmesh_handle* handle, co
 
 /* Gives the mean of what the run's live replicas have last reported as `name`, and how many they
  * are. It does not wait: the values are as the daemon has heard them, which takes seconds or, in a
- * large mesh, minutes. One NaN among them makes the mean NaN. If no value is known, as with a
- * daemon of an earlier release or after a failure, `*replicas` is 0 and `*mean` is NaN. */
+ * large mesh, minutes. One NaN among them makes the mean NaN. If no value is known, as after a
+ * failure, `*replicas` is 0 and `*mean` is NaN. */
 WEIGHTMESH_API weightmesh_status weightmesh_reported(weightmesh_handle* handle, const char* name,
                                                      double* mean, uint32_t* replicas);
 

@@ -375,7 +375,7 @@ class Replica {
     raw->staleness_rounds_max = options.staleness_rounds_max;
     raw->rejoin_timeout_ms = options.rejoin_timeout_ms;
     raw->replicas_max = options.replicas_max;
-    raw->peers = options.peers == 1 ? 0 : options.peers;  // older libraries take only 0
+    raw->peers = options.peers;
     raw->memory = options.memory;
     raw->snapshot_memory = options.snapshot_memory;
     raw->counts_steps = options.counts_steps ? 1 : 0;
@@ -393,7 +393,7 @@ class Replica {
     data_.clear();
     decay_.clear();
     weightmesh_weights weights = WEIGHTMESH_INIT(weightmesh_weights);
-    bool has_decay = false;  // older libraries take only 0 for the newer fields
+    bool has_decay = false;
     for (const Tensor& tensor : tensors) {
       data_.push_back(tensor.data);
       decay_.push_back(tensor.decay);

@@ -47,18 +47,6 @@ namespace {
 constexpr char kDetachedMeanwhile[] =
     "the handle was detached while this call was under way: attach again, and use the new handle";
 
-constexpr char kEarlyCaller[] =
-    "this program was built with a weightmesh.h from before release 0.1, whose functions have "
-    "other arguments: port it as client/COMPATIBILITY.md says, and build it again";
-
-// Before release 0.1, attach and join took the number of tensors as their fourth argument. Today
-// that is a pointer, and no program has its data in the first MiB of addresses.
-bool IsTensorCount(const void* fourth_argument) {
-  constexpr uintptr_t kLowestAddress = 1 << 20;
-  return fourth_argument != nullptr &&
-         reinterpret_cast<uintptr_t>(fourth_argument) < kLowestAddress;
-}
-
 // Why the last call of this thread was not let in; empty if it was. Not kept in the handle, because
 // another thread may be using the handle, or it may be gone.
 struct Refusal {
@@ -160,9 +148,6 @@ constexpr char kForDaemon[] = "waits for the daemon";
 template <typename Call>
 weightmesh_status Open(const char* waits_for, weightmesh_joined* joined, weightmesh_handle** handle,
                        const Call& call) {
-  if (IsTensorCount(handle) || IsTensorCount(joined)) {
-    return Refuse(WEIGHTMESH_INVALID, nullptr, kEarlyCaller);
-  }
   if (handle == nullptr) {
     return Refuse(WEIGHTMESH_INVALID, nullptr,
                   "handle is null: pass a pointer to a weightmesh_handle*");
@@ -278,25 +263,12 @@ weightmesh_status weightmesh_serve(weightmesh_handle* handle, const weightmesh_w
                  [&](client::Attachment& attachment) { return attachment.Serve(weights); });
 }
 
-weightmesh_status weightmesh_show_global(weightmesh_handle* handle,
-                                         const weightmesh_weights* weights, int is_shown) {
-  return Guarded(handle, kForDaemon, [&](client::Attachment& attachment) {
-    return attachment.ShowGlobal(weights, is_shown != 0);
-  });
-}
-
 weightmesh_status weightmesh_read_global(weightmesh_handle* handle, uint64_t first, uint64_t count,
                                          float* to, int* is_worth_saving) {
   if (is_worth_saving != nullptr) *is_worth_saving = 0;
   return Guarded(handle, kForDaemon, [&](client::Attachment& attachment) {
     return attachment.ReadGlobal(first, count, to, is_worth_saving);
   });
-}
-
-weightmesh_status weightmesh_awaits_exact(weightmesh_handle* handle, int* awaits) {
-  if (awaits != nullptr) *awaits = 0;
-  return Guarded(handle, kForDaemon,
-                 [&](client::Attachment& attachment) { return attachment.AwaitsExact(awaits); });
 }
 
 weightmesh_status weightmesh_is_quantized(weightmesh_handle* handle, int* is_quantized) {

@@ -72,7 +72,7 @@ class Convergence {
   double rounds_ = 0;  // since then; a round counts by the share that has arrived
 };
 
-// The name of the mean run. All members compute the same one, including those of earlier releases.
+// The name of the mean run. All members compute the same one.
 // `lineage` identifies the run's weights, and `round` is the barrier's last.
 std::string MeanRunId(const std::string& run_id, uint64_t lineage, uint64_t round) {
   uint64_t hash = XXH3_64bits(run_id.data(), run_id.size());
@@ -229,9 +229,7 @@ Status Consensus::Average(const Weights& weights, double epsilon, WaitLimit* lim
     }
     return {WEIGHTMESH_NO_CONSENSUS,
             "the replicas have met in weightmesh_consensus, but their mean has failed (" +
-                status.message +
-                (model_.global != nullptr ? "): call it again"
-                                          : "). All must have release 0.2 or later")};
+                status.message + (model_.global != nullptr ? "): call it again" : ")")};
   }
 }
 
@@ -240,7 +238,8 @@ Status Consensus::Average(const Weights& weights, double epsilon, WaitLimit* lim
 Status Consensus::Judge(const Weights& weights, weightmesh_agreement* result) {
   ConsensusOutcome answer = meeting();
   const bool is_apart = replica_.IsApart();
-  // An older daemon gives no census, so the replica only knows whether it is cut off from its run.
+  // Without an answer there is no census, so the replica only knows whether it is cut off from its
+  // run.
   if (answer.state == ConsensusState::kUnknown) answer.census = {is_apart ? 0U : 1U, 1};
   answer.census = Worse(answer.census, model_.steps.census());
   const uint64_t agreed_step = std::min(session_.page().agreed_step.load(), kStepMax);
@@ -268,8 +267,7 @@ Status Consensus::EndConsensus(const Weights& weights, const weightmesh_agreemen
   if (Status status = model_.processor->FindNonFinite(weights, non_finite); !status.ok())
     return status;
   if (std::ranges::count(non_finite, 1) == 0) {
-    // `has_side_runs` says that the daemon supports the mean run.
-    const bool keeps_momentum = plan_.request.fragments != 0 && session_.page().has_side_runs == 1;
+    const bool keeps_momentum = plan_.request.fragments != 0;
     return keeps_momentum ? Status{} : model_.ResetOuter(weights);
   }
   return {WEIGHTMESH_NO_CONSENSUS,
@@ -384,7 +382,7 @@ Status Consensus::Agree(const Weights& weights, double epsilon, WaitLimit* limit
     return {};
   }
   const control_page::ControlPage& page = session_.page();
-  result->replicas = agreed ? page.agreed_replicas.load() : 0;  // an older daemon leaves it 0
+  result->replicas = agreed ? page.agreed_replicas.load() : 0;
   if (result->replicas == 0) result->replicas = page.view_replicas.load(std::memory_order_acquire);
   result->consensus_distance = std::bit_cast<double>(page.agreed_distance_bits.load());
   if (agreed && result->consensus_distance <= epsilon) return {};

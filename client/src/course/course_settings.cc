@@ -46,7 +46,7 @@ std::string SettingText(std::optional<double> value, bool is_short) {
   return text.find_first_of(".e") == std::string::npos ? text + ".0" : text;
 }
 
-// The text that the daemons compare. Its format cannot change without locking out other releases.
+// The text that the daemons compare.
 std::string DescribeCourse(const CourseSettings& settings) {
   // kGlobalSettings is a fixed text that stands for "auto".
   const std::string steps = settings.is_auto()
@@ -152,13 +152,6 @@ Status MakeCourseSettings(const weightmesh_course_options& given, weightmesh_opt
   if (settings->local_steps == 0) return CheckWithoutLocalSteps(*settings);
   if (Status status = CheckLocalSteps(*settings); !status.ok()) return status;
   *text = DescribeCourse(*settings) + (text->empty() ? "" : ", ") + *text;
-  // Releases before 0.3 compute another outer step, so this note makes the text differ from theirs.
-  // A text without room for the note is longer than any of theirs, and so differs anyway.
-  constexpr std::string_view kNote = " (all trainers need one release)";
-  if (!settings->is_auto() && text->size() + kNote.size() <= kSettingsBytesMax) {
-    // The first comma follows "local_steps=N".
-    text->insert(text->find(','), kNote);
-  }
   return {};
 }
 

@@ -126,7 +126,7 @@ Status SyncPlanner::Handle(weightmesh_event event, weightmesh_plan* plan) {
     case WEIGHTMESH_EVENT_BEFORE_CONSENSUS:
       tracker_.AdviseOnConsensus(event, &decision);
       // The register kConsensus tells the others that this replica waits in a consensus. With the
-      // advice LOOP_LAGS it should not wait, but trainers of earlier releases do so anyway.
+      // advice LOOP_LAGS it should not wait, but a C trainer may do so anyway.
       if (decision.advice != WEIGHTMESH_AGREE && decision.advice != WEIGHTMESH_LOOP_LAGS) break;
       if (decision.advice == WEIGHTMESH_AGREE) WarnOfFewExchanges(&decision);
       offered_[MaxRegisters::kConsensus] = MaxRegisters::ConsensusAt(tracker_.step());

@@ -35,14 +35,6 @@ Status RunConnector::Found(const Weights& weights, WaitLimit limit, EntryAttempt
   attach::AttachReply reply;
   Status status = Attach(plan_, attempt, &reply);
   if (!status.ok()) return status;
-  joined->founder = reply.founder;
-  // With the value 2, the trainers equalize their weights themselves, and need `founder` for that.
-  // An older daemon leaves it 0.
-  if (reply.founder == 0 && plan_.request.allow_different_init == 2) {
-    return Refused("weightmeshd at " + plan_.socket_path +
-                   " is too old for allow_different_init = 2: update it, or start all replicas "
-                   "with equal weights and leave the option 0");
-  }
   // Each founder keeps its weights, and the outer optimizer starts from them.
   if (plan_.request.allow_different_init != WEIGHTMESH_COPY_FIRST && !plan_.counts_steps()) {
     return model_.ResetOuter(weights);

@@ -26,9 +26,6 @@ Status ArenaMapping::CheckPage() const {
   if (page.magic != control_page::kMagic) {
     return ArenaDiffers("control page magic", page.magic, control_page::kMagic);
   }
-  if (page.version != control_page::kVersion) {
-    return ArenaDiffers("control page version", page.version, control_page::kVersion);
-  }
   if (page.segments != segments()) return ArenaDiffers("segments", page.segments, segments());
   if (page.slots != slots()) return ArenaDiffers("slots", page.slots, slots());
   if (page.page_bytes != page_bytes) return ArenaDiffers("page_bytes", page.page_bytes, page_bytes);

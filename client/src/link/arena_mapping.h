@@ -53,7 +53,7 @@ class ArenaMapping {
     return reinterpret_cast<control_page::MixedSegment*>(control_ +
                                                          control_page::MixedOffset(layout_.rows()));
   }
-  // REQUIRES: page().has_step_page.
+  // REQUIRES: the run counts steps.
   control_page::StepPage& step_page() const {
     return *reinterpret_cast<control_page::StepPage*>(control_ +
                                                       control_page::StepPageOffset(layout_.rows()));

@@ -50,7 +50,6 @@ Status ConnectError(const std::string& path, int error) {
 
 Status AttachChannel::Connect(const std::string& socket_path) {
   socket_path_ = socket_path;
-  version_ = attach::kVersion;
   sockaddr_un address = {};
   address.sun_family = AF_UNIX;
   if (socket_path.size() >= sizeof address.sun_path) {
@@ -94,7 +93,7 @@ Status AttachChannel::WaitFor(short events, Clock::time_point deadline) {
 
 Status AttachChannel::Send(attach::MessageType type, std::string_view payload,
                            Clock::time_point deadline) {
-  const attach::MessageHeader header = attach::MakeHeader(type, payload.size(), version_);
+  const attach::MessageHeader header = attach::MakeHeader(type, payload.size());
   std::string bytes(reinterpret_cast<const char*>(&header), sizeof header);
   bytes.append(payload);
   size_t sent = 0;
@@ -175,19 +174,15 @@ Status AttachChannel::Receive(Clock::time_point deadline, attach::MessageType* t
     return status;
   }
   *type = static_cast<attach::MessageType>(header.type);
-  if (header.version >= attach::kVersionMin && header.version <= attach::kVersion) {
-    version_ = header.version;
-    return {};
-  }
+  if (header.version == kProtocolVersion) return {};
   // The reason of a refusal can be read in any version.
   attach::AttachReply reply;
   const bool refuses = *type == attach::MessageType::kAttachReply &&
                        attach::Decode(*payload, &reply) && reply.code != attach::ReplyCode::kOk;
   if (refuses) return {};
-  return Refused("weightmeshd at " + socket_path_ + " speaks attach protocol version " +
-                 std::to_string(header.version) + ", libweightmesh " + kClientVersion +
-                 " speaks version " + std::to_string(attach::kVersion) +
-                 ": install the same release of both");
+  return Refused("weightmeshd at " + socket_path_ + " has protocol version " +
+                 std::to_string(header.version) + ", and libweightmesh " + kClientVersion +
+                 " has version " + std::to_string(kProtocolVersion) + ". " + kUpgradeAdvice);
 }
 
 bool AttachChannel::HasHungUp() {

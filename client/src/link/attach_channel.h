@@ -58,7 +58,6 @@ class AttachChannel {
   ProgressCaller progress_;
   ForkSafeSocket socket_;
   std::string socket_path_;
-  uint16_t version_ = attach::kVersion;  // of the conversation
   std::vector<UniqueFd> descriptors_;
 };
 

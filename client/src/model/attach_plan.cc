@@ -194,8 +194,7 @@ Status PlanNumbers(const weightmesh_options& options, AttachPlan* plan) {
     return status;
   }
   if (bad(status = PlanGlobalModel(options, plan))) return status;
-  request.reaches_sites = IsModulo(request.wire) ? 1 : 0;
-  request.knows_shares = plan->has_global_model ? 0 : 1;
+  request.takes_shares = plan->has_global_model ? 0 : 1;
   if (options.alpha != 0) request.alpha = options.alpha;
   if (!(request.alpha > 0 && request.alpha <= 1)) {
     return Invalid("options.alpha is " + std::to_string(options.alpha) +
@@ -219,10 +218,10 @@ Status PlanNumbers(const weightmesh_options& options, AttachPlan* plan) {
     }
     request.snapshot_memory = attach::SnapshotMemory::kCuda;
   }
-  if (options.allow_different_init > WEIGHTMESH_COPY_FIRST) {
+  if (options.allow_different_init > 1 && options.allow_different_init != WEIGHTMESH_COPY_FIRST) {
     return Invalid("options.allow_different_init is " +
                    std::to_string(options.allow_different_init) +
-                   ": give 0, 1, 2 or WEIGHTMESH_COPY_FIRST");
+                   ": give 0, 1 or WEIGHTMESH_COPY_FIRST");
   }
   request.allow_different_init = options.allow_different_init;
   // A slot word keeps 62 bits of the round.
@@ -239,7 +238,6 @@ Status PlanSteps(const weightmesh_options& options, AttachPlan* plan) {
   request.settings = options.settings == nullptr ? "" : options.settings;
   request.is_transfer = options.is_transfer;
   request.step = options.start_step;
-  request.guest = options.guest;
   request.lineage = options.lineage;
   request.shared_step = options.shared_step;
   request.outside_steps = options.outside_steps;
@@ -254,15 +252,11 @@ Status PlanSteps(const weightmesh_options& options, AttachPlan* plan) {
     return Invalid("options.counts_steps or options.is_transfer is above 1: give 0 or 1");
   }
   const bool needs_steps = options.is_transfer != 0 || options.start_step != 0 ||
-                           options.guest != 0 || options.outside_steps != 0 ||
-                           options.lineage != 0 || !request.settings.empty() ||
-                           options.prepare_join != nullptr || options.open_state != nullptr;
+                           options.outside_steps != 0 || options.lineage != 0 ||
+                           !request.settings.empty() || options.prepare_join != nullptr ||
+                           options.open_state != nullptr;
   if (needs_steps && options.counts_steps == 0) {
     return Invalid("a field after options.counts_steps is set, and needs it: set counts_steps = 1");
-  }
-  if (options.counts_steps != 0 && options.allow_different_init == 2) {
-    return Invalid(
-        "options.allow_different_init is 2 with counts_steps: give WEIGHTMESH_COPY_FIRST");
   }
   if (request.settings.size() > kSettingsBytesMax) {
     return Invalid("options.settings has " + std::to_string(request.settings.size()) +

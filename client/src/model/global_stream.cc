@@ -371,12 +371,6 @@ bool GlobalStream::IsWorthSaving() {
   return worker_->protocol().HasCompany();
 }
 
-// Whether this joiner trains from an 8-bit copy, and another replica can supply the exact model.
-bool GlobalStream::AwaitsExact() {
-  const auto lock = LockIfOpen();
-  return worker_ != nullptr && worker_->protocol().join_progress().AwaitsExact();
-}
-
 // Whether this replica's checkpoint would be worse than an exact one, because g is an 8-bit copy.
 // If all exact copies are lost, the replica *adopts* the 8-bit one as the run's model.
 bool GlobalStream::IsQuantized() {
@@ -398,22 +392,6 @@ void GlobalStream::Read(uint64_t first, std::span<float> to) {
     const auto lock = LockIfOpen();
     model_.Read(place, first, to);
   }
-}
-
-// Swaps g into the trainer's weights so that the script can save it, and keeps x in swapped_out_. A
-// call with `is_shown` false swaps x back. The method is_shown() gives the present state, which is
-// whether swapped_out_ is filled. If g is not worth saving, the weights stay as they are.
-Status GlobalStream::Show(const Weights& weights, bool is_shown) {
-  global::Passes passes = updater_->PassesOn(weights);
-  if (is_shown == this->is_shown()) return {};
-  if (!is_shown) return passes.ReplaceAll(std::exchange(swapped_out_, std::vector<float>()));
-  if (!IsWorthSaving()) return {};
-  // An incomplete copy must not be kept, or hiding would write it into the weights.
-  std::vector<float> own(layout_.parameters);
-  if (Status status = passes.ReadAll(own); !status.ok()) return status;
-  swapped_out_ = std::move(own);
-  auto lock = worker_->Lock();
-  return updater_->PassesOn(weights, Unlocking(lock)).ReplaceAll(model_.values());
 }
 
 // Fills in the statistics for the trainer.

@@ -106,17 +106,12 @@ class GlobalStream {
 
   // Whether a checkpoint should hold g, and not x.
   bool IsWorthSaving();
-  // Whether this joiner trains from an 8-bit copy, and another replica can supply the exact model.
-  bool AwaitsExact();
   // Whether g is, or has very recently been, only an 8-bit copy. Its checkpoint must then not
   // replace an exact one.
   bool IsQuantized();
   // Copies a range of the flattened g. Outer steps go on meanwhile. REQUIRES: the range is within
   // the model.
   void Read(uint64_t first, std::span<float> to);
-  // Swaps g into the trainer's weights, so that the script can save it, or swaps x back.
-  Status Show(const Weights& weights, bool is_shown);
-  bool is_shown() const { return !swapped_out_.empty(); }
   // These two fill in statistics, for the trainer and for operators.
   void Describe(weightmesh_totals* totals);
   void Describe(steering::Effort* effort);
@@ -153,7 +148,6 @@ class GlobalStream {
   uint32_t same_batch_quiet_steps_ = 0;
   std::unique_ptr<Coder> coder_;
   std::unique_ptr<global::Updater> updater_;
-  std::vector<float> swapped_out_;  // x, while g is shown
 
   // True on a replica that has started the run, from Open until the first ChooseRegime.
   bool chooses_regime_ = false;

@@ -62,10 +62,6 @@ Status Attachment::DataSeed(uint64_t* seed) const {
 }
 
 Status Attachment::CheckRoundCall(const weightmesh_weights* given, Weights* weights) {
-  if (model_.global != nullptr && model_.global->is_shown()) {
-    return Invalid(
-        "the global model is in the place of the weights: call weightmesh_show_global with 0");
-  }
   if (participation_.is_attached()) {
     Status status = model_.TakeWeights(given, weights);
     if (!status.ok()) {
@@ -191,14 +187,6 @@ Status Attachment::StepGlobal(const Weights& weights, const weightmesh_streaming
   return Alone(status.message);
 }
 
-Status Attachment::ShowGlobal(const weightmesh_weights* given, bool is_shown) {
-  Weights weights;
-  if (Status status = participation_.CheckAttached(); status.code == WEIGHTMESH_INVALID)
-    return status;
-  const Status status = model_.TakeWeights(given, &weights);
-  return status.ok() && model_.global != nullptr ? model_.global->Show(weights, is_shown) : status;
-}
-
 Status Attachment::ReadGlobal(uint64_t first, uint64_t count, float* to, int* is_worth_saving) {
   if (Status status = participation_.CheckAttached(); status.code == WEIGHTMESH_INVALID)
     return status;
@@ -213,13 +201,6 @@ Status Attachment::ReadGlobal(uint64_t first, uint64_t count, float* to, int* is
   if (is_worth_saving != nullptr) *is_worth_saving = model_.global->IsWorthSaving() ? 1 : 0;
   if (count != 0) model_.global->Read(first, {to, count});
   return {};
-}
-
-Status Attachment::AwaitsExact(int* awaits) {
-  if (awaits == nullptr) return Invalid("`awaits` is null: pass the address of an int");
-  Status status = participation_.CheckAttached();
-  if (status.ok() && model_.global != nullptr) *awaits = model_.global->AwaitsExact() ? 1 : 0;
-  return status;
 }
 
 Status Attachment::IsQuantized(int* is_quantized) {

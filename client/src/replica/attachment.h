@@ -38,9 +38,7 @@ class Attachment {
   Status SetStop(uint64_t stop);
   Status SetStreaming(const weightmesh_streaming* given);
   Status ResetOuter(const weightmesh_weights* given);
-  Status ShowGlobal(const weightmesh_weights* given, bool is_shown);
   Status ReadGlobal(uint64_t first, uint64_t count, float* to, int* is_worth_saving);
-  Status AwaitsExact(int* awaits);
   Status IsQuantized(int* is_quantized);
   Status Serve(const weightmesh_weights* given);
   Status SetBlob(const void* blob, size_t bytes);

@@ -76,7 +76,6 @@ class EffortMeter {
   // local_steps="auto" has are left to the caller.
   steering::Effort Take() {
     steering::Effort taken = total_;
-    taken.reports_consensus = 1;
     taken.is_in_consensus = is_in_consensus_ ? 1 : 0;
     total_.losses = 0;
     total_.loss = 0;

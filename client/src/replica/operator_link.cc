@@ -1,6 +1,6 @@
 // The trainer's side of the commands `weightmesh stop`, `checkpoint` and `status`.
 //
-// The daemon writes an operator's request into shared memory (RequestWords), with a rising number,
+// The daemon writes an operator's request into shared memory, with a rising number,
 // its *ticket*. The trainer polls for it, saves, and answers with that ticket. The answer is part
 // of the *report*, which also has the last checkpoint, the progress, and the timings (the
 // *effort*). The report is sent whenever it changes, and anew after the replica has reconnected.
@@ -31,10 +31,9 @@ std::string AtMost(const char* text, size_t bytes_max) { return {text, strnlen(t
 
 }  // namespace
 
-// Whether the replica is connected to a daemon that takes reports. Older daemons do not.
+// Whether the replica is connected to a daemon.
 bool OperatorLink::CanReport() const {
-  return participation_.is_attached() && !session_.channel().in_child() &&
-         steering::RequestWords(&session_.page()).takes_reports();
+  return participation_.is_attached() && !session_.channel().in_child();
 }
 
 // Returns the pending requests. The first call also tells the daemon that this trainer follows
@@ -48,7 +47,7 @@ Status OperatorLink::Poll(weightmesh_requests* requests) {
   report_.is_steerable = true;
   Send();
   if (!CanReport()) return {};
-  const steering::Request request = steering::RequestWords(&session_.page()).Get();
+  const steering::Request request = steering::GetRequest(session_.page());
   // Every request asks for a checkpoint. The trainer gets its ticket, or 0 if it has answered that.
   requests->checkpoint = request.ticket > report_.answered ? request.ticket : 0;
   requests->stop = IsStopped(request) ? 1 : 0;
@@ -67,7 +66,7 @@ bool OperatorLink::IsStopped(const steering::Request& request) const {
 // Whether an operator has stopped the run although it had further steps to go after `step`.
 bool OperatorLink::CutsRunShort(uint64_t step) const {
   return step < report_.run_steps && CanReport() &&
-         IsStopped(steering::RequestWords(&session_.page()).Get());
+         IsStopped(steering::GetRequest(session_.page()));
 }
 
 // Reports a written checkpoint or an `error`, and thereby answers the ticket `request`.
@@ -91,7 +90,7 @@ Status OperatorLink::ReportCheckpoint(uint64_t request, uint64_t step, const cha
   }
   // A ticket above the daemon's newest is from before its restart, and must not answer a future
   // one.
-  if (CanReport() && request <= steering::RequestWords(&session_.page()).Get().ticket) {
+  if (CanReport() && request <= steering::GetRequest(session_.page()).ticket) {
     report_.answered = std::max(report_.answered, request);
   }
   has_changed_ = true;
@@ -166,16 +165,14 @@ void OperatorLink::ReportEffort() {
 // answers and timings that belonged to the previous connection.
 void OperatorLink::Send() {
   if (!CanReport()) return;
-  steering::RequestWords words(&session_.page());
-  // NoteReport sets that flag in the shared memory, which is new for each connection.
-  const bool is_new_connection = !words.has_report();
+  const bool is_new_connection = session_.page().has_reported.load() == 0;
   if (!is_new_connection && !has_changed_) return;
   if (is_new_connection) {
     report_.answered = 0;
     report_.effort = {.has_failed = report_.effort.has_failed};
     meter_.Restart();
   }
-  words.NoteReport();
+  session_.page().has_reported.store(1);
   has_changed_ = false;
   const Clock::time_point now = Clock::now();
   report_.age_ms = std::chrono::duration_cast<std::chrono::milliseconds>(now - saved_at_).count();

@@ -24,9 +24,7 @@ Status StatusOfRefusal(const std::string& socket_path, const AttachReply& reply)
     case ReplyCode::kUnavailable:
       return Alone(message + "; training goes on alone");
     case ReplyCode::kVersion:
-      return Refused(message + " (libweightmesh " + kClientVersion +
-                     " speaks attach protocol version " + std::to_string(attach::kVersion) +
-                     "): install the same release of daemon and library");
+      return Refused(message + ", from libweightmesh " + kClientVersion + ". " + kUpgradeAdvice);
     default:
       return Refused(message);
   }
@@ -51,10 +49,6 @@ Status TakeArena(std::string_view payload, const attach::AttachRequest& request,
                                   " descriptors instead of " +
                                   std::to_string(attach::kDescriptorCount));
   }
-  if (layout.peers > 1 && offer.snapshot_bytes == layout.InboxOffset(kBuffersPerPeer)) {
-    return Refused("weightmeshd at " + channel.socket_path() +
-                   " is too old for more than one peer: update it, or leave options.peers 0");
-  }
   if (offer.control_bytes != layout.control_bytes ||
       offer.snapshot_bytes != layout.snapshot_memory_bytes) {
     return Unfitting(channel, "laid out an arena of " + std::to_string(offer.control_bytes) +
@@ -64,29 +58,11 @@ Status TakeArena(std::string_view payload, const attach::AttachRequest& request,
                                   std::to_string(layout.snapshot_memory_bytes));
   }
   if (offer.snapshot_memory != request.snapshot_memory) {
-    return Refused(
-        "weightmeshd at " + channel.socket_path() +
-        " gives other snapshot memory than options.snapshot_memory asks for: it is too old "
-        "for snapshots on a GPU; update it, or leave the option 0");
+    return Unfitting(channel, "gives other snapshot memory than options.snapshot_memory asks for");
   }
   const Status mapped = arena->Map(descriptors[attach::kControlDescriptor].get(),
                                    descriptors[attach::kSnapshotDescriptor].get());
   if (!mapped.ok()) return mapped;
-  if (request.counts_steps != 0 && arena->page().has_step_page != 1) {
-    return Refused("weightmeshd at " + channel.socket_path() +
-                   " is too old to count steps (options.counts_steps, which the Python package "
-                   "needs): update it");
-  }
-  if (Streams(request.wire, request.fragments) && arena->page().has_side_runs != 1) {
-    return Refused("weightmeshd at " + channel.socket_path() +
-                   " is too old for fragments: update it");
-  }
-  const bool copies = request.allow_different_init == WEIGHTMESH_COPY_FIRST && request.joins == 0;
-  if (copies && arena->page().copies_first_weights != 1) {
-    return Refused("weightmeshd at " + channel.socket_path() +
-                   " is too old to copy the first weights: update it, or start all replicas with "
-                   "equal weights (allow_different_init = 0; in Python init=\"equal\")");
-  }
   link->SetDoorbells(std::move(descriptors[attach::kDaemonDoorbellDescriptor]),
                      std::move(descriptors[attach::kTrainerDoorbellDescriptor]));
   *id = {offer.replica_high, offer.replica_low};
@@ -153,12 +129,6 @@ Status AttachReplica(const AttachPlan& plan, DaemonLink* link, ArenaMapping* are
   if (status.ok()) *reply = received;
   if (status.ok() && received.code != ReplyCode::kOk)
     status = StatusOfRefusal(plan.socket_path, received);
-  if (received.code == ReplyCode::kInvalid && plan.streams()) {
-    status.message +=
-        plan.has_global_model
-            ? " (a daemon up to release 0.4.0 cannot serve this \"auto\": update it)"
-            : " (a daemon before release 0.2 knows no fragments and no modulo wire: update it)";
-  }
   if (status.ok() && !arena->mapped()) {
     status = Unfitting(channel, "started the replica without an arena");
   }

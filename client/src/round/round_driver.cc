@@ -185,8 +185,7 @@ void RoundDriver::Agree(double distance) {
 // none has come. `digest` is a hash of the weights, if the daemon has asked for one.
 bool RoundDriver::Meet(const std::function<Clock::time_point()>& deadline, uint64_t digest) {
   const control_page::ControlPage& page = session_.page();
-  // An older daemon knows no meetings, so there is nothing to wait for.
-  if (page.answers_meetings != 1 || !session_.commands().HasRoomForRound()) return true;
+  if (!session_.commands().HasRoomForRound()) return true;
   ConsensusWay way = agrees_after_barrier() ? ConsensusWay::kBarrier : ConsensusWay::kTree;
   if (only_receives_) way = ConsensusWay::kReceive;
   // The first meeting carries the step in the place of the digest.

@@ -81,10 +81,9 @@ class RoundDriver {
     return is_agreeing() && agreement_->healer.CannotHeal(model_.layout.arena.peers);
   }
   // Whether an agreement only waits until all replicas have begun it, because the slots are not
-  // exact. With an older daemon the mean stays rounded.
+  // exact.
   bool agrees_after_barrier() const {
-    return !model_.plan.has_exact_slots() && model_.plan.request.is_transfer == 0 &&
-           session_.page().has_side_runs == 1;
+    return !model_.plan.has_exact_slots() && model_.plan.request.is_transfer == 0;
   }
 
   // What was wrong with the weights in the last publish or mix, if anything.

@@ -211,7 +211,7 @@ namespace weightmesh {
 // there, or 0 for all of its members.
 v1::Letter ToProto(const collective::MemberMessage& message) {
   v1::Letter proto;
-  StampProtocolVersion(&proto);
+  proto.set_protocol_version(kProtocolVersion);
   *proto.mutable_self() = ToProto(message.self);
   *proto.mutable_meant_for() = ToProto(message.meant_for);
   proto.set_to(message.to);

@@ -72,9 +72,9 @@ absl::StatusOr<PathOffer> PathFromProto(const v1::PathOffer& proto) {
                    .listeners = {proto.listeners().begin(), proto.listeners().end()}};
 }
 
-// Reads the list of paths. A daemon with older software sends none, and has only the transport of
-// transport_address. A path that a list leaves out counts as unavailable at that daemon. A path
-// with an unknown name comes from newer software, and is ignored.
+// Reads the list of paths. A daemon without a choice of paths sends none, and has only the
+// transport of transport_address. A path that a list leaves out counts as unavailable at that
+// daemon. A path with an unknown name comes from newer software, and is ignored.
 template <typename Proto>
 absl::Status PathsFromProto(const Proto& proto, LinkOffer* offer) {
   if (proto.paths().empty()) return absl::OkStatus();
@@ -120,7 +120,7 @@ absl::StatusOr<LinkOffer> OfferFromProto(const Proto& proto, absl::string_view m
 // address.
 v1::ConnectRequest ToConnectRequest(const LinkOffer& offer) {
   auto proto = OfferToProto<v1::ConnectRequest>(offer);
-  StampProtocolVersion(&proto);
+  proto.set_protocol_version(kProtocolVersion);
   *proto.mutable_meant_for() = ToProto(offer.meant_for);
   return proto;
 }
@@ -141,7 +141,7 @@ absl::StatusOr<LinkOffer> FromProto(const v1::ConnectReply& proto) {
 
 v1::PipeHello ToProto(const PipeRequest& request) {
   v1::PipeHello proto;
-  StampProtocolVersion(&proto);
+  proto.set_protocol_version(kProtocolVersion);
   *proto.mutable_self() = ToProto(request.self);
   *proto.mutable_meant_for() = ToProto(request.meant_for);
   // For a tunnel: the daemon to which it leads, which is the callee or a third one.

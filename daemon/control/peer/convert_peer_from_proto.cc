@@ -213,7 +213,6 @@ absl::StatusOr<RunConfig> FromProto(const v1::RunConfig& proto) {
   config.counts_steps = proto.counts_steps();
   config.settings = proto.settings();
   config.is_transfer = proto.is_transfer();
-  config.invitee = proto.guest();
   config.fragments = proto.fragments();
   if (absl::Status valid = ValidateRunConfig(config); !valid.ok()) return valid;
   return config;
@@ -303,7 +302,6 @@ absl::StatusOr<ReplicaInfo> FromProto(const v1::ReplicaInfo& proto, absl::string
   replica.ready_from = Round{proto.ready_from()};
   replica.tree_ended_at = Round{proto.tree_ended_at()};
   replica.gossips_in = Round{proto.gossips_in()};
-  replica.knows_tree = proto.knows_tree();
   replica.tree_hash = proto.tree_hash();
   replica.tree_beats = proto.tree_beats();
   replica.weights_tag = proto.weights_tag();
@@ -312,10 +310,8 @@ absl::StatusOr<ReplicaInfo> FromProto(const v1::ReplicaInfo& proto, absl::string
   replica.is_foreign = proto.is_foreign();
   replica.is_outdated = proto.is_outdated();
   replica.site = proto.site();
-  replica.knows_sites = proto.knows_sites();
-  replica.knows_shares = proto.has_share();
+  replica.takes_shares = proto.has_share();
   replica.share = *share;
-  replica.knows_meetings = proto.has_attendance();
   replica.attendance = *attendance;
   replica.pace = FromProto(proto.pace());
   replica.global_part = FromProto(proto.global_part());
@@ -378,7 +374,7 @@ absl::StatusOr<SyncMessage> FromProto(const v1::SyncMessage& proto) {
   message.hints = {proto.asks_to_wait(), proto.relays()};
   message.job = FromProto(proto.job());
   message.steering = FromProto(proto.steering());
-  if (proto.has_transfers()) message.transfers = FromProto(proto.transfers());
+  message.transfers = FromProto(proto.transfers());
   absl::Status count = CheckCount("SyncMessage.runs", proto.runs_size(), kRunsPerSyncMax);
   if (!count.ok()) return count;
   absl::flat_hash_set<absl::string_view> seen;

@@ -66,7 +66,6 @@ v1::RunConfig ToProto(const RunConfig& config) {
   proto.set_counts_steps(config.counts_steps);
   proto.set_settings(config.settings);
   proto.set_is_transfer(config.is_transfer);
-  proto.set_guest(config.invitee);
   proto.set_fragments(config.fragments);
   return proto;
 }
@@ -104,7 +103,6 @@ v1::ReplicaInfo ToProto(const ReplicaInfo& replica) {
   proto.set_ready_from(Value(replica.ready_from));
   proto.set_tree_ended_at(Value(replica.tree_ended_at));
   proto.set_gossips_in(Value(replica.gossips_in));
-  proto.set_knows_tree(replica.knows_tree);
   proto.set_tree_hash(replica.tree_hash);
   proto.set_tree_beats(replica.tree_beats);
   proto.set_weights_tag(replica.weights_tag);
@@ -112,10 +110,9 @@ v1::ReplicaInfo ToProto(const ReplicaInfo& replica) {
   proto.set_first_step(replica.first_step);
   proto.set_is_foreign(replica.is_foreign);
   proto.set_is_outdated(replica.is_outdated);
-  if (replica.knows_meetings) *proto.mutable_attendance() = ToProto(replica.attendance);
+  *proto.mutable_attendance() = ToProto(replica.attendance);
   if (replica.pace != Pace{}) *proto.mutable_pace() = ToProto(replica.pace);
-  proto.set_knows_sites(replica.knows_sites);
-  if (replica.knows_shares) *proto.mutable_share() = ToProto(replica.share);
+  if (replica.takes_shares) *proto.mutable_share() = ToProto(replica.share);
   proto.set_uniform_from(Value(replica.uniform_from));
   const StepRecord& record = replica.record;
   proto.set_lineage(record.lineage);
@@ -132,7 +129,7 @@ v1::ReplicaInfo ToProto(const ReplicaInfo& replica) {
 
 v1::SyncMessage ToProto(const SyncMessage& message) {
   v1::SyncMessage proto;
-  StampProtocolVersion(&proto);
+  proto.set_protocol_version(kProtocolVersion);
   *proto.mutable_self() = ToProto(message.self);
   proto.set_sequence(message.sequence);
   proto.set_generation(message.generation);
@@ -145,14 +142,14 @@ v1::SyncMessage ToProto(const SyncMessage& message) {
   if (message.steering.readiness != Readiness::kUnknown) {
     *proto.mutable_steering() = ToProto(message.steering);
   }
-  if (message.transfers.has_value()) *proto.mutable_transfers() = ToProto(*message.transfers);
+  *proto.mutable_transfers() = ToProto(message.transfers);
   for (const RunState& run : message.runs) *proto.add_runs() = RunToProto(run);
   return proto;
 }
 
 v1::GossipMessage ToProto(const swim::Message& message) {
   v1::GossipMessage proto;
-  StampProtocolVersion(&proto);
+  proto.set_protocol_version(kProtocolVersion);
   *proto.mutable_self() = ToProto(message.from);
   proto.set_uptime_ms(static_cast<uint64_t>(absl::ToInt64Milliseconds(message.uptime)));
   proto.set_generation(message.generation);
@@ -183,7 +180,7 @@ v1::IndirectProbeReply ToProto(const IndirectProbeResult& result) {
 
 v1::SchemaRequest ToProto(const SchemaQuery& query) {
   v1::SchemaRequest proto;
-  StampProtocolVersion(&proto);
+  proto.set_protocol_version(kProtocolVersion);
   *proto.mutable_self() = ToProto(query.self);
   proto.set_run_id(query.run_id);
   *proto.mutable_schema_digest() = ToProto(query.digest);

@@ -92,8 +92,8 @@ class DialedPipe final : public PipeCall,
   // Judges the peer's hello: its protocol version, its identity and its certificate. An error ends
   // the pipe before any data has left.
   absl::Status OnHello(const v1::PipeHello& hello) override {
-    absl::Status version = CheckPeerProtocolVersion(
-        hello.protocol_version(), hello.oldest_protocol_version(), "the daemon that answers");
+    absl::Status version =
+        CheckPeerProtocolVersion(hello.protocol_version(), "the daemon that answers");
     if (!version.ok()) return version;
     const v1::Id& id = hello.self().node_id();
     if (NodeId{id.high(), id.low()} != callee_) {

@@ -17,7 +17,7 @@ struct LinkOffer {
   std::string transport_kind;     // "ucx", "loopback"
   uint64_t token = 0;             // the peer puts it on every frame to the sender; not 0
   NodeId meant_for = {};          // in a call: as SyncMessage::meant_for
-  // None: the sender has only the transport of transport_address, as in earlier releases.
+  // None: the sender has only the transport of transport_address.
   std::optional<ByPath<PathOffer>> paths = std::nullopt;
   std::string inner_address = {};
 };

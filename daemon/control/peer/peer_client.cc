@@ -121,15 +121,15 @@ absl::StatusOr<T> WithAddress(absl::string_view address, absl::string_view call,
 template <typename Request>
 Request RequestFrom(const NodeInfo& self) {
   Request request;
-  StampProtocolVersion(&request);
+  request.set_protocol_version(kProtocolVersion);
   *request.mutable_self() = ToProto(self);
   return request;
 }
 
 constexpr auto kConvert = [](const auto& answer) { return FromProto(answer); };
 constexpr auto kCheckVersionAndConvert = [](const auto& answer) -> decltype(FromProto(answer)) {
-  absl::Status version = CheckPeerProtocolVersion(
-      answer.protocol_version(), answer.oldest_protocol_version(), "the daemon that answers");
+  absl::Status version =
+      CheckPeerProtocolVersion(answer.protocol_version(), "the daemon that answers");
   if (!version.ok()) return version;
   return FromProto(answer);
 };
@@ -391,7 +391,7 @@ std::shared_ptr<Pipe> PeerClient::OpenPipe(absl::string_view address, const Pipe
 
 void PeerClient::TryBack(absl::string_view address, v1::TryBackRequest request,
                          absl::Duration timeout, Done<v1::TryBackReply> done) {
-  StampProtocolVersion(&request);
+  request.set_protocol_version(kProtocolVersion);
   impl_->Make(
       "TryBack", &AsyncStub::TryBack, address, std::move(request), timeout,
       [](v1::TryBackReply& answer) { return absl::StatusOr<v1::TryBackReply>(std::move(answer)); },

@@ -63,21 +63,19 @@ class PeerClient {
                      Done<IndirectProbeResult> done);
   void Connect(absl::string_view address, const LinkOffer& offer, absl::Duration timeout,
                Done<LinkOffer> done);
-  // NotFound: that daemon does not have the schema; Unimplemented: its release is too old.
+  // NotFound: that daemon does not have the schema.
   void GetSchema(absl::string_view address, const SchemaQuery& query, absl::Duration timeout,
                  Done<SchemaPart> done);
 
   // Gets the blob for joining replicas, at most attach::kBlobBytesMax. NotFound: no trainer of the
-  // run has set one at that daemon; Unimplemented: its release is too old.
+  // run has set one at that daemon.
   void GetBlob(absl::string_view address, const NodeInfo& self, const std::string& run_id,
                absl::Duration timeout, Done<std::string> done);
 
-  // Asks that daemon to try this one's ports. Fills in the protocol version. Unimplemented: its
-  // release is too old.
+  // Asks that daemon to try this one's ports. Fills in the protocol version.
   void TryBack(absl::string_view address, v1::TryBackRequest request, absl::Duration timeout,
                Done<v1::TryBackReply> done);
 
-  // Unimplemented: that daemon's release is too old.
   void PassLetter(absl::string_view address, v1::Letter letter, absl::Duration timeout,
                   Done<v1::LetterReply> done);
 

@@ -46,8 +46,7 @@ std::string Describe(const v1::NodeInfo& sender) {
 // Must come before all other checks, since in another version the fields may mean something else.
 template <typename Request>
 absl::Status CheckVersion(const Request& request) {
-  return CheckPeerProtocolVersion(request.protocol_version(), request.oldest_protocol_version(),
-                                  Describe(request.self()));
+  return CheckPeerProtocolVersion(request.protocol_version(), Describe(request.self()));
 }
 
 absl::StatusOr<v1::TryBackRequest> CheckTryBack(const v1::TryBackRequest& request) {

@@ -202,8 +202,7 @@ LocalReplica* Attaching::AddReplica(const AttachRequested& event, Run* run, Repl
   member.info.name = event.replica_name;
   member.info.state = state;
   member.info.site = options_.site;
-  member.info.knows_sites = event.knows_sites;
-  member.info.knows_shares = event.knows_shares && !options_.equal_shares;
+  member.info.takes_shares = event.takes_shares && !options_.equal_shares;
   member.info.share = run->own_link().rule.share();
   // The run for a mean is too short to measure. Its trainer has the same name in its own run.
   for (const auto& [attach, other] : *replicas_) {

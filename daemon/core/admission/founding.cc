@@ -55,8 +55,8 @@ void Founding::TryStart(Run* run) {
     return RefuseAll(*run, {{}, attach::ReplyCode::kLimit, std::move(refusal)});
   }
   const Digest& weights = run->founding().weights_digest;
-  const bool settles = (weights == kWeightsOfFirst || weights == kWeightsCopied) &&
-                       !context_->mesh().peers().empty() && !run->config().is_transfer;
+  const bool settles =
+      weights == kWeightsCopied && !context_->mesh().peers().empty() && !run->config().is_transfer;
   const FoundingGuard::Verdict verdict =
       run->founding_guard().Judge(context_->now(), waiting, settles);
   if (verdict == FoundingGuard::Verdict::kTooMany) {

@@ -35,19 +35,8 @@ void Joining::ChooseWeights(const AttachRequested& event, LocalReplica* replica)
 
 void Joining::TellInvitations() {
   for (const auto& [attach, replica] : replicas_) {
-    uint64_t invitation = transfers_.InvitationOf(replica->replica(), /*is_for_weights=*/false);
-    uint64_t weights_invitation =
-        transfers_.InvitationOf(replica->replica(), /*is_for_weights=*/true);
-    // A run with options.guest invites, too.
-    for (const auto& [run_id, run] : runs_) {
-      const RunConfig& config = run->config();
-      const bool invites = config.invitee == replica->replica().low && !run->started();
-      if (!invites || !context_->HasReachableMember(*run)) continue;
-      uint64_t& first =
-          config.settings == attach::kWeightsTransfer ? weights_invitation : invitation;
-      if (first == 0) first = config.seed;
-    }
-    replica->Invite(invitation, weights_invitation);
+    replica->Invite(transfers_.InvitationOf(replica->replica(), /*is_for_weights=*/false),
+                    transfers_.InvitationOf(replica->replica(), /*is_for_weights=*/true));
   }
 }
 

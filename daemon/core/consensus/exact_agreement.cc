@@ -24,7 +24,7 @@
 // next_ is the round that the trainer must publish next, or kNoRound if none is named. members_ has
 // the replicas in the tree, and absent_ the live ones outside it. meeting_ is the decision on who
 // averages. agreed_at_ is the last round of the last tree that succeeded. needs_all_ is set if the
-// consensus cannot leave anybody out, as when some replica runs older software. IsPresent means
+// consensus cannot leave anybody out, as when a caller asks for all replicas. IsPresent means
 // that a replica is in the run, and its daemon is not known to be dead.
 #include "daemon/core/consensus/exact_agreement.h"
 
@@ -52,7 +52,7 @@ constexpr uint32_t kTreesMax = 4;
 
 // The trainer begins a consensus, and would publish `round` next. It waits for the others for at
 // most `patience`. `way` says whether it wants the tree, only a barrier, or gossip. It asks for
-// gossip if it does not trust its weights, or is too old for the tree.
+// gossip if it does not trust its weights.
 void ExactAgreement::Begin(ConsensusWay way, Round round, ConsensusCall call,
                            absl::Duration patience) {
   way_ = way;

@@ -21,7 +21,7 @@
 //
 // If the tree fails again and again, or weights are unusable, a replica *withdraws*, and the others
 // follow it. Agreement (core/run/agreement.h) then ends the consensus by gossip, which is slower.
-// If the run has a daemon or a trainer of an earlier release, the tree needs all replicas, and its
+// If a caller asks for all replicas, the tree needs them all, and its
 // first failure leads to gossip.
 //
 // The owner calls Begin for the trainer's first meeting of a consensus, and Meet for each later

@@ -88,20 +88,14 @@ void ExactAgreement::AwaitOthers() {
   needs_all_ = !call().is_running();  // true: nobody may be left out
   for (uint32_t number : numbers) {
     const ReplicaInfo& other = run_->MemberAt(number).info;
-    // knows_tree and knows_meetings are false for a daemon whose software is too old to have the
-    // tree, or to leave replicas out.
-    if (!other.knows_tree) return Withdraw(absl::StrCat("update the daemon of ", other.name));
     const bool has_called = HasCalled(other);
     // gossips_in is the last round in which it has gossiped for a consensus. It will not come to a
     // tree. called_from_ is the round at which this replica's trainer has called.
     if (!has_called && other.gossips_in >= called_from_) {
-      return Withdraw(
-          absl::StrCat("replica ", other.name,
-                       " has fallen back to gossip, or its library is too old for the exact mean"));
+      return Withdraw(absl::StrCat("replica ", other.name, " has fallen back to gossip"));
     }
-    // With a daemon or a trainer of an earlier release, the consensus cannot leave anybody out.
-    const bool has_old_trainer = has_called && !other.attendance.call.is_running();
-    needs_all_ |= !other.knows_meetings || has_old_trainer;
+    // A caller without a time limit for the others (ConsensusWait) needs all of them.
+    needs_all_ |= has_called && !other.attendance.call.is_running();
     attendees.push_back({.info = &other, .calls = has_called});
     const Round last_training_round =
         has_called ? Round{Value(other.ready_from) - 1} : other.published_round;
@@ -130,7 +124,7 @@ Round ExactAgreement::FirstRoundOf(absl::Span<const uint32_t> members) {
   return std::max(first, Unpublished());
 }
 
-// For runs with an older daemon or library, in which a consensus needs every replica.
+// For a consensus that needs every replica, or while this one joins or leaves.
 void ExactAgreement::PlanTreeOfAll(const std::vector<uint32_t>& numbers) {
   const Round first = FirstRoundOf(numbers);
   if (numbers.size() < 2) return Withdraw("");  // alone, there is nothing to average

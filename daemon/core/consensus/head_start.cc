@@ -107,8 +107,6 @@ std::optional<uint64_t> HeadStart::FindWaitingRun() const {
   std::vector<Attendee> attendees;
   for (const auto& [replica, member] : run_->members()) {
     if (!IsPresent(member)) continue;
-    // That replica's daemon runs older software, which would not understand the flags.
-    if (!member.info.knows_meetings) return std::nullopt;
     attendees.push_back({.info = &member.info, .calls = WaitsInCall(member.info)});
   }
   // It has a value if the callers are at least half of the run, and outnumber those that have
@@ -126,7 +124,7 @@ void HeadStart::CompareWithRun() {
   bool others_are_resting = true;  // they have not trained since a consensus
   for (const auto& [replica, member] : run_->members()) {
     const ReplicaInfo& other = member.info;
-    if (!IsPresent(member) || other.attendance.is_new || !other.knows_meetings) continue;
+    if (!IsPresent(member) || other.attendance.is_new) continue;
     ahead_count += other.attendance.is_ahead ? 1 : 0;
     // HasRunsWeights: it is neither ahead, nor so far behind that its weights are outdated.
     if (!HasRunsWeights(other) || other.record.lineage != info.record.lineage) continue;

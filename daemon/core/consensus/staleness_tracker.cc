@@ -96,7 +96,7 @@ void StalenessTracker::Trained(uint64_t stop) {
   overrun_.Update();
 }
 
-// `step` is 0 if the trainer's library is too old to report it. Its weights then never become
+// `step` is 0 if the trainer counts no steps. Its weights then never become
 // outdated by their step.
 void StalenessTracker::BeginConsensus(uint64_t step, bool is_outdated) {
   knows_step_ = step != 0;
@@ -150,7 +150,6 @@ bool StalenessTracker::HaveMostStayed() const {
   int gone_on = 0;
   for (const auto& [replica, member] : run_->members()) {
     if (!IsPresent(member)) continue;
-    if (!member.info.knows_meetings) return false;  // its daemon runs older software
     const uint64_t step = StepOf(member.info);
     if (member.info.attendance.is_new || member.info.is_outdated) continue;
     if (step + near <= standstill_->step()) continue;

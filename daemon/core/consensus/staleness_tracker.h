@@ -49,7 +49,7 @@ class StalenessTracker {
   void Join(bool returns);
   // It has trained and published its new step. `stop`: the step at which its loop ends; 0: unknown.
   void Trained(uint64_t stop);
-  // The trainer begins a consensus. `step` is 0 if its library is too old to report it.
+  // The trainer begins a consensus. `step` is 0 if it counts no steps.
   void BeginConsensus(uint64_t step, bool is_outdated);
   // The step from which this replica's weights are too old to enter a mean. `is_within_loop`: the
   // trainer calls the consensus before the end of its loop.

@@ -30,7 +30,6 @@ void Swim::ProbeTick(absl::Time now, SwimActions* actions) {
   StartProbe(now, *Find(order_.Next()), actions);
 }
 
-// A node of another release might leave its successor to chance.
 void Swim::JudgeSettled(absl::Time now) {
   if (std::exchange(settling_digest_, digest()) != digest() || !suspicions_.empty()) {
     is_settled_ = false;
@@ -38,10 +37,7 @@ void Swim::JudgeSettled(absl::Time now) {
   }
   if (now < settles_at_) return;
   settles_at_ = absl::InfiniteFuture();
-  is_settled_ =
-      living() >= kSettledNodesMin && std::ranges::all_of(members(), [this](const auto& each) {
-        return !each.second.MayLive() || each.second.info.version == self().info.version;
-      });
+  is_settled_ = living() >= kSettledNodesMin;
 }
 
 const Member& Swim::SuccessorOf(NodeId node) const {

@@ -61,7 +61,6 @@ struct ReportProgress {
 // The run has started, and its trainer may train or catch up.
 struct StartReplica {
   AttachId attach{};
-  uint32_t founder = 0;  // its number among the founders, from 1 on, if the run is kWeightsOfFirst
 };
 // Values for the control page (control_page.h).
 struct UpdatePage {

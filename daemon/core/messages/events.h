@@ -49,10 +49,8 @@ struct AttachRequested {
   uint64_t step = 0;
   uint64_t lineage = 0;
   uint64_t shared_step = 0;
-  // False: the trainer's wire would not reach from one site to another.
-  bool knows_sites = true;
   uint64_t outside_steps = 0;  // as in attach::AttachRequest; at most `step`
-  bool knows_shares = true;    // as in attach::AttachRequest
+  bool takes_shares = true;    // as in attach::AttachRequest
 
   // Whether the trainer has trained its weights, and has lost its run or its daemon.
   bool returns() const { return lineage != 0; }

@@ -53,10 +53,8 @@ absl::Status ValidateRunConfig(const RunConfig& config) {
         "RunConfig.fragments is ", config.fragments, " in mode ", ModeName(config.mode),
         "; it must be at most ", kFragmentsMax, ", and needs lockstep"));
   }
-  if (!config.counts_steps &&
-      (!config.settings.empty() || config.is_transfer || config.invitee != 0)) {
-    return absl::InvalidArgumentError(
-        "RunConfig.settings, is_transfer and guest need counts_steps");
+  if (!config.counts_steps && (!config.settings.empty() || config.is_transfer)) {
+    return absl::InvalidArgumentError("RunConfig.settings and is_transfer need counts_steps");
   }
   if (config.settings.size() > kSettingsBytesMax || !IsCleanText(config.settings)) {
     return absl::InvalidArgumentError(absl::StrCat("RunConfig.settings must be at most ",
@@ -108,7 +106,6 @@ Digest FoundingDigest(const FoundingRecord& record) {
   if (record.config.counts_steps) {
     out.Text(record.config.settings);
     out.U32(record.config.is_transfer ? 1 : 0);
-    out.U64(record.config.invitee);
   }
   if (record.config.fragments != 0) out.U32(record.config.fragments);
   return Hash128(out.Take());
@@ -121,7 +118,6 @@ constexpr char kOtherRelease[] =
 
 // weightmesh_options.allow_different_init, which led to this digest.
 int AllowDifferentInit(const Digest& weights_digest) {
-  if (weights_digest == kWeightsOfFirst) return 2;
   if (weights_digest == kWeightsCopied) return 3;
   return weights_digest.IsZero() ? 1 : 0;
 }
@@ -144,7 +140,6 @@ std::string DescribeDifference(const FoundingRecord& here, const FoundingRecord&
   if (a.is_transfer != b.is_transfer) {
     return differ("RunConfig.is_transfer", a.is_transfer, b.is_transfer);
   }
-  if (a.invitee != b.invitee) return differ("RunConfig.guest", a.invitee, b.invitee);
   if (a.seed != b.seed) return differ("RunConfig.seed", a.seed, b.seed);
   if (a.schedule != b.schedule) {
     return differ("RunConfig.schedule", ScheduleName(a.schedule), ScheduleName(b.schedule));

@@ -41,7 +41,6 @@ struct RunConfig {
   bool counts_steps = false;
   std::string settings = {};
   bool is_transfer = false;
-  uint64_t invitee = 0;    // `guest` in run_config.proto
   uint32_t fragments = 0;  // 0: none
 
   // The rounds in which every parameter has one turn.
@@ -63,9 +62,7 @@ inline double AlphaOfEach(double alpha, uint32_t peers) {
 }
 
 // FoundingRecord::weights_digest if all founders take the initial weights of the first of them.
-// Their trainers see to that, and need to know which founder they are.
-constexpr Digest kWeightsOfFirst{0, 1};
-// The same, but the daemons copy the weights (core/replica/first_copy.h).
+// The daemons copy them (core/replica/first_copy.h).
 constexpr Digest kWeightsCopied{0, 2};
 
 // Everything that must be equal among the founders of a run.

@@ -38,7 +38,7 @@ constexpr uint64_t kEvictionVersionMax = uint64_t{1} << 62;
 
 // Whether a daemon accepts trainers.
 enum class Readiness : uint8_t {
-  kUnknown,   // the daemon runs older software, which does not tell
+  kUnknown,   // the daemon has not reported yet
   kOpen,      // it accepts them
   kDraining,  // it refuses them, and its replicas are leaving
   kDrained,   // it refuses them, and has no replica left
@@ -112,8 +112,8 @@ struct Eviction {
 struct SteeringRecord {
   // About the sender.
   std::string host_name = {};
-  Readiness readiness = Readiness::kUnknown;  // kUnknown: the sender runs older software
-  bool is_evicted = false;                    // the sender knows that it is banned
+  Readiness readiness = Readiness::kUnknown;
+  bool is_evicted = false;  // the sender knows that it is banned
   std::vector<TrainerRow> trainers = {};
   // About the whole mesh.
   std::vector<Order> orders = {};

@@ -84,7 +84,6 @@ struct ReplicaInfo {
   Round gossips_in{};       // the last round in which it has agreed without the tree
   uint64_t tree_hash = 0;   // of its weights and the members, at tree_ended_at
   uint64_t tree_beats = 0;  // grows while its data moves in a tree
-  bool knows_tree = true;   // false: its daemon is of an earlier release
   // Of a founder that begins with a copy (core/replica/first_copy.h): a hash of the initial weights
   // that it has now, and whether it still takes part in the copy.
   uint64_t weights_tag = 0;
@@ -94,18 +93,15 @@ struct ReplicaInfo {
   StepRecord record = {};
   // The site of its daemon (core/run/sites.h); empty: none is named.
   std::string site = {};
-  // False: its daemon or its trainer is of a release without sites.
-  bool knows_sites = false;
   // In an agreement: the round from which the replica is ready to ignore the sites.
   Round uniform_from{};
   SiteTraffic site_traffic = {};
   bool is_outdated = false;                  // see core/consensus/staleness_tracker.h
   bool is_foreign = false;                   // all steps of first_step were taken in another run
   std::vector<ReportedScalar> scalars = {};  // as AddScalar admits them
-  // False: its daemon or its trainer is of a release without shares, or they are turned off.
-  bool knows_shares = false;
+  // False: its daemon has --equal-shares, or its trainer keeps a global model.
+  bool takes_shares = false;
   LinkShare share = {};
-  bool knows_meetings = true;  // false: its daemon is of a release whose consensus needs all
   Attendance attendance = {};
   mail::Report global_part = {};
   Pace pace = {};
@@ -180,7 +176,7 @@ struct SyncMessage {
   std::vector<UnreadRun> unread;  // runs that were left out, or some of whose replicas were
   RouteHints hints = {};
   JobRecord job = {};
-  std::optional<std::vector<TransferMember>> transfers = {};  // none: the sender is too old
+  std::vector<TransferMember> transfers = {};
   SteeringRecord steering = {};
 };
 

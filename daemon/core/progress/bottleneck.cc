@@ -168,8 +168,8 @@ Finding RareSyncs(const PacedReplicas& replicas) {
         OwnStepSeconds(slowest->pace) * MedianOf(replicas, &Pace::steps_per_second);
     if (explains(2 * usual_steps_per_slow_step)) return std::nullopt;
   }
-  // What is left is a starved machine or a busy link. An older daemon reports no link_load, so its
-  // links may be the cause.
+  // What is left is a starved machine or a busy link. If a daemon has reported no link_load yet,
+  // its links may be the cause.
   const auto may_delay = [](const PacedReplica& each) {
     const std::optional<LinkLoad>& load = each.pace.link_load;
     return each.pace.is_starved || !load.has_value() || load->busy_share >= kBusyLinkShare;

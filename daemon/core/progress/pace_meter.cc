@@ -106,7 +106,7 @@ Pace PaceMeter::ReadSteps(absl::Time now, const RoundView& view) const {
   // With several ranks on a machine, the trainer's time in collectives includes its waits for a
   // slow rank of the same machine. That belongs to the machine's own step. So the share is capped
   // at what the daemon has seen: the waits for other machines, and the exact averages.
-  if (script_.ranks.count > 1 && last.effort.reports_consensus != 0) {  // older libraries do not
+  if (script_.ranks.count > 1) {
     const double waited = absl::ToDoubleSeconds(last.script_waited - first.script_waited);
     pace.collective_share =
         UpTo(pace.collective_share, waited / seconds + share(&Effort::consensus_seconds));

@@ -12,7 +12,7 @@ namespace weightmesh::bottleneck {
 // Links that are busy for less of the time do not explain rare syncs.
 constexpr double kBusyLinkShare = 0.25;
 
-// All zeros for an older daemon, which does not report the load of its links.
+// All zeros for a daemon that has not reported the load of its links yet.
 inline LinkLoad LinkLoadOf(const Pace& pace) { return pace.link_load.value_or(LinkLoad{}); }
 
 // Blames the link of `culprit`. If that is null, it blames all links, and gives `advice_for_all`.

@@ -51,8 +51,7 @@ void LocalReplica::Start() {
   const bool founds = state_ == ReplicaState::kWaiting;
   if (founds) SetState(ReplicaState::kActive);
   UpdateTrainer();
-  const bool is_numbered = founds && run_->founding().weights_digest == kWeightsOfFirst;
-  context_->Emit(StartReplica{attach_, is_numbered ? own_ + 1 : 0});
+  context_->Emit(StartReplica{attach_});
   if (copy_ != nullptr) copy_->Start();
   ContinueFirstCopy();
 }

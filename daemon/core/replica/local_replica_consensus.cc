@@ -47,10 +47,10 @@ void LocalReplica::Meet(const MeetingRequested& meeting) {
   // With kReceive the trainer itself says that its weights are too old to count.
   staleness_.BeginConsensus(meeting.step, meeting.way == ConsensusWay::kReceive);
   const ConsensusWait& terms = meeting.terms;
-  // `patience` is how long the trainer waits for the others. A trainer with an older library gives
-  // none, and its call needs all replicas. Otherwise the others are told its step, the step from
-  // which its weights are too old for a mean, whether its loop has reached its last step (`stop`),
-  // and whether its weights are still the result of its last call.
+  // `patience` is how long the trainer waits for the others. If it gives none, its call needs all
+  // replicas. Otherwise the others are told its step, the step from which its weights are too old
+  // for a mean, whether its loop has reached its last step (`stop`), and whether its weights are
+  // still the result of its last call.
   ConsensusCall call;
   if (terms.patience_ms != 0) {
     call = {.state = ConsensusCall::State::kOpen,

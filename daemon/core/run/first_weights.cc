@@ -49,9 +49,8 @@ uint32_t SourceAmong(const std::vector<uint32_t>& holders, const std::vector<uin
 
 // Whether the weights of `a` are preferred to those of `b`. A checkpoint of this run goes before a
 // *foreign* one, from another run. Then the higher step wins, and then the lower name.
-// `knows_foreign` is false if some daemon is too old to apply the first rule.
-bool Precedes(const ReplicaInfo& a, const ReplicaInfo& b, bool knows_foreign) {
-  if (knows_foreign && a.is_foreign != b.is_foreign && a.first_step != 0 && b.first_step != 0) {
+bool Precedes(const ReplicaInfo& a, const ReplicaInfo& b) {
+  if (a.is_foreign != b.is_foreign && a.first_step != 0 && b.first_step != 0) {
     return b.is_foreign;
   }
   return a.first_step != b.first_step ? a.first_step > b.first_step : a.name < b.name;
@@ -90,21 +89,17 @@ FirstWeights ChooseFirstWeights(const Run& run, const Member& own) {
   const Member* first_of_all = &own;  // the winner if the lost founders counted, too
   bool all_equal = true;
   bool others_train = false;  // from other weights than this founder's
-  // The software that has the exact mean (knows_tree) also has the rule about foreign checkpoints.
-  const bool knows_foreign =
-      std::all_of(run.members().begin(), run.members().end(),
-                  [](const auto& entry) { return entry.second.info.knows_tree; });
   for (const auto& [replica, member] : run.members()) {
     const ReplicaInfo& info = member.info;
     if (!IsLive(info.state) || info.state == ReplicaState::kJoining) continue;
     const bool is_equal = info.weights_tag == own.info.weights_tag;
     all_equal &= is_equal;
-    if (Precedes(info, first_of_all->info, knows_foreign)) first_of_all = &member;
+    if (Precedes(info, first_of_all->info)) first_of_all = &member;
     if (member.host_gone || member.node.IsZero()) {  // its daemon is dead, or was never heard from
       ++lost;
     } else if (info.copies) {
       present.push_back(&member);
-      if (Precedes(info, winner->info, knows_foreign)) winner = &member;
+      if (Precedes(info, winner->info)) winner = &member;
     } else if (is_equal) {
       // That founder already trains from the same weights as this one has.
       return {.action = Action::kEqual, .tag = info.weights_tag, .holders = {}, .takers = {}};

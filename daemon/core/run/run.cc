@@ -139,8 +139,7 @@ void Run::Put(const Member& member) {
   if (started_ && added) roster_.push_back(&entry->second);
   const auto decides = [](const Member& m) {
     return std::tie(m.info.state, m.info.active_from, m.info.left_at, m.host_gone, m.info.site,
-                    m.info.knows_sites, m.info.knows_shares, m.info.share.halvings,
-                    m.info.share.from);
+                    m.info.takes_shares, m.info.share.halvings, m.info.share.from);
   };
   if (added || decides(former) != decides(member)) views_.clear();
 }

@@ -32,13 +32,13 @@ bool IsAtSmallSite(const View& view, uint32_t rank) {
   return view.SiteSize(rank) <= std::max(view.size() / 4, 1U);
 }
 
-// One entry for each other machine. Empty if some replica's daemon is too old to know shares.
+// One entry for each other machine. Empty if some replica takes no shares.
 std::vector<LinkShare> SharesOfOtherMachines(const Run& run, NodeId own) {
   std::vector<LinkShare> shares;
   std::set<NodeId> nodes = {own};
   for (const auto& [replica, member] : run.members()) {
     if (!IsPresent(member)) continue;
-    if (!member.info.knows_shares) return {};
+    if (!member.info.takes_shares) return {};
     if (nodes.insert(member.node).second) shares.push_back(member.info.share);
   }
   return shares;
@@ -55,7 +55,7 @@ std::vector<uint8_t> SharesToFollow(const Run& run, absl::Span<const uint32_t> n
   std::vector<uint8_t> halvings;
   for (uint32_t number : numbers) {
     const Member& member = run.MemberAt(number);
-    if (!member.info.knows_shares && IsPresent(member)) return {};
+    if (!member.info.takes_shares && IsPresent(member)) return {};
     halvings.push_back(static_cast<uint8_t>(member.info.share.HalvingsIn(round)));
   }
   // Shares apply only if some are reduced, and at least two replicas are left in every exchange.

@@ -20,7 +20,7 @@
 namespace weightmesh {
 
 // The halvings of the members `numbers` in `round`. Empty if the round ignores shares: all shares
-// are full, fewer than two are full, or some daemon is too old to know shares.
+// are full, fewer than two are full, or some replica takes no shares.
 std::vector<uint8_t> SharesToFollow(const Run& run, absl::Span<const uint32_t> numbers,
                                     Round round);
 

@@ -13,17 +13,6 @@
 namespace weightmesh {
 namespace {
 
-// Whether the replica runs a release without sites. An empty name means that its daemon has not
-// reported it yet, so nothing is known. No round begins before that report.
-bool LacksSiteSupport(const ReplicaInfo& info) { return !info.knows_sites && !info.name.empty(); }
-
-// Which software of such a replica is too old. An old daemon sends no site. An old client library
-// matters only with the wire formats mod8 and mod4.
-const char* GuessOutdatedPart(const Run& run, const ReplicaInfo& info) {
-  if (!IsModulo(run.config().wire)) return "daemon";
-  return info.site.empty() ? "daemon or library" : "library";
-}
-
 bool CrossesSites(const ReplicaInfo& a, const ReplicaInfo& b) { return a.site != b.site; }
 
 }  // namespace
@@ -31,31 +20,19 @@ bool CrossesSites(const ReplicaInfo& a, const ReplicaInfo& b) { return a.site !=
 std::vector<absl::string_view> SitesToFollow(const Run& run, absl::Span<const uint32_t> numbers) {
   if (run.config().schedule != ScheduleKind::kHashCycle) return {};
   std::vector<absl::string_view> sites;
-  for (uint32_t number : numbers) {
-    const ReplicaInfo& info = run.MemberAt(number).info;
-    if (LacksSiteSupport(info)) return {};
-    sites.emplace_back(info.site);
-  }
+  sites.reserve(numbers.size());
+  for (uint32_t number : numbers) sites.emplace_back(run.MemberAt(number).info.site);
   return sites;
 }
 
 std::string WhySitesAreIgnored(const Run& run, const RoundView& view) {
   if (view.view().has_sites() || run.config().has_global_model()) return "";
   std::set<absl::string_view> names;
-  const ReplicaInfo* unsupported = nullptr;
-  for (uint32_t rank = 0; rank < view.size(); ++rank) {
-    const ReplicaInfo& info = run.MemberAt(view.NumberOf(rank)).info;
-    names.insert(info.site);
-    if (unsupported == nullptr && LacksSiteSupport(info)) unsupported = &info;
-  }
-  if (names.size() < 2) return "";
-  if (run.config().schedule != ScheduleKind::kHashCycle) {
-    return absl::StrCat("its schedule is ", ScheduleName(run.config().schedule),
-                        ", and only hash_cycle follows sites");
-  }
-  if (unsupported == nullptr) return "";
-  return absl::StrCat("the ", GuessOutdatedPart(run, *unsupported), " of replica ",
-                      unsupported->name, " is of a release without sites; upgrade it");
+  for (uint32_t rank = 0; rank < view.size(); ++rank)
+    names.insert(run.MemberAt(view.NumberOf(rank)).info.site);
+  if (names.size() < 2 || run.config().schedule == ScheduleKind::kHashCycle) return "";
+  return absl::StrCat("its schedule is ", ScheduleName(run.config().schedule),
+                      ", and only hash_cycle follows sites");
 }
 
 void CountReceivedBySite(const ReplicaInfo& source, uint64_t bytes, ReplicaInfo* own) {

@@ -21,7 +21,7 @@ bool Transfers::HasRoom(NodeId peer) const {
 }
 
 // The reader's window sets the pace, so this one is wider. It holds back a reader that asks for
-// everything at once, as earlier releases do: a transfer that has begun cannot be cancelled.
+// everything at once: a transfer that has begun cannot be cancelled.
 bool Transfers::MayStart(const Peer& peer, const Transfer& transfer) const {
   if (peer.under_way < per_peer_max_) return true;
   if (peer.under_way >= kSendsInWindowMax) return false;

@@ -129,14 +129,13 @@ absl::StatusOr<std::string> SteerCalls::FindRun(const std::string& name) const {
 // Why the member's trainer cannot obey an order, for the operator. Empty if it can.
 std::string SteerCalls::WhyUnable(const Member& member) const {
   if (!context_->IsReachable(member)) return "";  // it may come back, and answer then
-  // A daemon with older software reports no readiness.
   if (steering_->SteeringStateOf(member.node).readiness == Readiness::kUnknown) {
-    return "the daemon is of an earlier release: upgrade it";
+    return "its daemon has not reported yet: try again";
   }
   const std::optional<TrainerRow> row = steering_->RowOf(member);
   if (row.has_value() && row->status.is_steerable) return "";
   return "the trainer takes no requests: it needs Mesh(checkpoint=), a MeshCallback or "
-         "weightmesh_poll_requests, of a release after 0.4, and must have begun to train";
+         "weightmesh_poll_requests, and must have begun to train";
 }
 
 // Lists the run's replicas in the call's result, and gives the order if they can obey it.

@@ -68,7 +68,7 @@ std::vector<NamedNode> SteerCalls::AllNodes() const {
   return all;
 }
 
-// Starts the action on each daemon of the machine, unless one of them is too old for it.
+// Starts the action on each daemon of the machine, unless one of them has not reported yet.
 absl::Status SteerCalls::BeginOnMachine(const std::string& name, Call* call) {
   const bool means_self = name.empty() && call->action == SteerAction::kUndrain;
   // The operator may name a machine by a daemon's id, host name or address, or by one of its
@@ -77,14 +77,12 @@ absl::Status SteerCalls::BeginOnMachine(const std::string& name, Call* call) {
       FindMachine(means_self ? context_->self().node_id.ToString() : name, AllNodes());
   if (!found.ok()) return found.status();
   for (const NamedNode& node : *found) {
-    // A daemon with older software reports no readiness. Nor does an evicted one that is gone,
-    // which has a row with a version above 0.
-    const bool is_old = steering_->SteeringStateOf(node.node).readiness == Readiness::kUnknown &&
-                        steering_->evictions().VersionOf(node.node) == 0;
-    if (is_old && call->action != SteerAction::kAdmit) {
-      return CannotSteer(node,
-                         "has a daemon of an earlier release, which cannot do that; end or "
-                         "restart it on its machine");
+    // An evicted daemon that is gone has no readiness either, but a row with a version above 0.
+    const bool is_unheard =
+        steering_->SteeringStateOf(node.node).readiness == Readiness::kUnknown &&
+        steering_->evictions().VersionOf(node.node) == 0;
+    if (is_unheard && call->action != SteerAction::kAdmit) {
+      return CannotSteer(node, "has not reported to this daemon yet; try again");
     }
   }
   for (const NamedNode& node : *found) {

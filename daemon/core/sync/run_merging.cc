@@ -100,17 +100,9 @@ void RunMerging::MergeTimes(Run* run, const NodeInfo& from, const RunState& stat
   }
 }
 
-// A daemon of an earlier release does not report the age. Then the first report of the newest round
-// is believed, whatever it is.
 void RunMerging::MergeAge(Run* run, const RunState& state) {
-  absl::Duration age = state.age;
-  const Round first = run->founding().start_round;
-  if (age == absl::ZeroDuration() && !run->started() && state.newest_round > first) {
-    const uint64_t rounds = Value(state.newest_round) - Value(first);
-    age = kRoundTimeLeast * static_cast<double>(rounds);
-  }
   const bool is_known = run->started();
-  const absl::Duration missed = run->LearnAge(context_->now(), age);
+  const absl::Duration missed = run->LearnAge(context_->now(), state.age);
   if (is_known) context_->StoodStill(missed);
 }
 

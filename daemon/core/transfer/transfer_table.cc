@@ -68,20 +68,15 @@ std::vector<TransferMember> TransferTable::Report() const {
   return members;
 }
 
-// Replaces the members that the sender has reported before. A daemon that is too old for transfers
-// sends no list at all, and that is remembered, too.
+// Replaces the members that the sender has reported before.
 void TransferTable::Merge(const SyncMessage& message) {
   const NodeInfo& from = message.self;
-  if (message.transfers.has_value() && message.transfers->empty()) {
+  if (message.transfers.empty()) {
     reported_.erase(from.node_id);
   } else {
-    std::optional<std::vector<TransferMember>>& members = reported_[from.node_id];
-    members = message.transfers;
-    if (members.has_value()) {
-      for (TransferMember& member : *members) {
-        member.node = from.node_id;
-        member.session = from.session;
-      }
+    for (TransferMember& member : reported_[from.node_id] = message.transfers) {
+      member.node = from.node_id;
+      member.session = from.session;
     }
   }
   Follow();
@@ -93,8 +88,7 @@ std::vector<const TransferMember*> TransferTable::AllMembers() const {
     if (!local->has_ended()) all.push_back(&local->own());
   }
   for (const auto& [node, members] : reported_) {
-    if (!members.has_value()) continue;
-    for (const TransferMember& member : *members) all.push_back(&member);
+    for (const TransferMember& member : members) all.push_back(&member);
   }
   return all;
 }
@@ -128,12 +122,7 @@ void TransferTable::Follow(bool has_news) {
 }
 
 void TransferTable::Tick() {
-  for (auto& [attach, local] : locals_) {
-    local->window().Tick();
-    if (local->own().stage != TransferStage::kWaiting) continue;
-    std::string refusal = DescribeReleaseMismatch(*local);
-    if (!refusal.empty()) local->End(attach::ReplyCode::kMismatch, std::move(refusal));
-  }
+  for (auto& [attach, local] : locals_) local->window().Tick();
   Follow();
 }
 
@@ -148,36 +137,6 @@ uint64_t TransferTable::InvitationOf(ReplicaId replica, bool is_for_weights) con
     }
   }
   return 0;
-}
-
-// Returns an error for the user if `local` waits in vain, because a trainer or a daemon that it
-// needs runs older software without transfers.
-std::string TransferTable::DescribeReleaseMismatch(const LocalTransfer& local) const {
-  const transfer::Request& request = local.request();
-  // In place of a transfer, such a trainer starts a helper run (is_transfer), and waits there for
-  // the others. That is named "RUN@NUMBER-PURPOSE", where a long RUN is truncated. Its seed is the
-  // transfer_id, unless its purpose is "start".
-  constexpr size_t kPrefixBytesMax = 190;
-  const std::string prefix = (request.run_id + "@").substr(0, kPrefixBytesMax);
-  for (const auto& [run_id, run] : runs_) {
-    if (run->config().is_transfer && !run->started() && absl::StartsWith(run_id, prefix) &&
-        (run->config().seed == request.transfer_id || absl::EndsWith(run_id, "-start")) &&
-        context_->HasReachableMember(*run)) {
-      return "trainers before this release cannot exchange state or exact weights with later "
-             "ones: update all trainers of the run";
-    }
-  }
-  // The invited replica's daemon is too old if it has reported no list of members.
-  const Run* run = runs_.Find(request.run_id);
-  if (run == nullptr) return "";
-  for (const auto& [replica, member] : run->members()) {
-    const auto host = reported_.find(member.node);
-    if (replica.low == request.invitee && host != reported_.end() && !host->second.has_value()) {
-      return absl::StrCat("the daemon of replica ", member.info.name,
-                          " is too old for transfers: update all daemons and trainers of the run");
-    }
-  }
-  return "";
 }
 
 }  // namespace weightmesh

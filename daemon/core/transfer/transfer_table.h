@@ -61,17 +61,13 @@ class TransferTable {
 
  private:
   std::vector<const TransferMember*> AllMembers() const;
-  // An error for the user if `local` waits in vain, because the others are of an earlier release.
-  // Otherwise empty.
-  std::string DescribeReleaseMismatch(const LocalTransfer& local) const;
 
   const std::string site_;  // the name of this machine's site
   NodeContext* const context_;
   const RunTable& runs_;
   std::map<AttachId, std::unique_ptr<LocalTransfer>> locals_;
-  // The members on other daemons. Nullopt: that daemon is too old for transfers. Daemons that
-  // report no member are left out.
-  std::map<NodeId, std::optional<std::vector<TransferMember>>> reported_;
+  // The members on other daemons. Daemons that report none are left out.
+  std::map<NodeId, std::vector<TransferMember>> reported_;
 };
 
 }  // namespace weightmesh

@@ -50,22 +50,6 @@ bool MayFollowAttach(MessageType type, uint32_t payload_bytes) {
          payload_bytes == 0;
 }
 
-std::string VersionsFrom(uint16_t oldest, uint16_t newest) {
-  // Old clients speak one version, and send 0 for the oldest.
-  if (oldest == 0 || oldest == newest) return absl::StrCat("version ", newest);
-  return absl::StrCat("versions ", oldest, " to ", newest);
-}
-
-std::string DescribeVersions(const attach::MessageHeader& trainers) {
-  const char* const cure = trainers.version > attach::kVersion
-                               ? "; update the daemon and restart it, or give the trainer the "
-                                 "libweightmesh of the daemon's release"
-                               : "; give the trainer the libweightmesh of the daemon's release";
-  return absl::StrCat("this daemon speaks ", VersionsFrom(attach::kVersionMin, attach::kVersion),
-                      " of the attach protocol and the trainer ",
-                      VersionsFrom(trainers.version_min, trainers.version), cure);
-}
-
 }  // namespace
 
 AttachServer::AttachServer(AttachServerOptions options, Executor* executor, AttachHandler* handler)
@@ -235,7 +219,6 @@ void AttachServer::OnHeader(AttachId id, Connection* connection) {
       return Refuse(id, connection, ReplyCode::kLimit,
                     "this daemon receives too many attach requests at once; attach again later");
     }
-    connection->writer.set_version(attach::CommonVersion(header));
     connection->announced_bytes = header.payload_bytes;
     receiving_bytes_ += header.payload_bytes;
   } else if (connection->stage != Stage::kAttached ||
@@ -252,7 +235,10 @@ void AttachServer::OnFault(AttachId id, Connection* connection) {
   const attach::MessageHeader& header = connection->reader.header();
   switch (connection->reader.fault()) {
     case MessageReader::Fault::kVersion:
-      return Refuse(id, connection, ReplyCode::kVersion, DescribeVersions(header));
+      return Refuse(
+          id, connection, ReplyCode::kVersion,
+          absl::StrCat("this daemon is of release ", options_.release, ", with protocol version ",
+                       kProtocolVersion, ", and the trainer has version ", header.version));
     case MessageReader::Fault::kTooLong:
       return Refuse(id, connection, ReplyCode::kLimit,
                     absl::StrCat("an attach request of ", header.payload_bytes,

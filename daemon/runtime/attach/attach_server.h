@@ -65,6 +65,7 @@ class AttachHandler {
 };
 
 struct AttachServerOptions {
+  std::string release;  // of this daemon, for the error to a trainer of another one
   std::string socket_path;
   // Members of this group may attach, too.
   std::optional<AttachGroup> group;

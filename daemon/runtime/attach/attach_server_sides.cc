@@ -38,7 +38,7 @@ void AttachServer::OnTransferMessage(AttachId id, Connection* connection,
 // over slots of shared memory.
 void AttachServer::OnMailMessage(AttachId id, Connection* connection, const std::string& payload) {
   if (static_cast<MessageType>(connection->reader.header().type) == MessageType::kMailReport) {
-    mail::Report report;  // that of a later release may be longer
+    mail::Report report;
     payload.copy(reinterpret_cast<char*>(&report), sizeof report);
     return handler_->OnMailReport(id, report);
   }

@@ -33,7 +33,7 @@ size_t MessageReader::Feed(absl::string_view bytes) {
 
 void MessageReader::CheckHeader() {
   const auto type = static_cast<attach::MessageType>(header_.type);
-  if (attach::CommonVersion(header_) == 0) {
+  if (header_.version != kProtocolVersion) {
     fault_ = Fault::kVersion;
   } else if (header_.payload_bytes > attach::kPayloadBytesMax) {
     fault_ = Fault::kTooLong;

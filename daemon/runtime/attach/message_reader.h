@@ -14,7 +14,7 @@ class MessageReader {
   enum class Fault {
     kNone,
     kMagic,    // not the attach protocol at all
-    kVersion,  // there is no version that both know
+    kVersion,  // the sender has another kProtocolVersion
     kHeader,   // the type does not exist
     kTooLong,  // payload_bytes beyond kPayloadBytesMax
   };

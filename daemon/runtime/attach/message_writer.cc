@@ -63,7 +63,7 @@ absl::Status MessageWriter::Add(attach::MessageType type, absl::string_view payl
           "cannot duplicate a descriptor for the trainer: ", DescribeDescriptorError(errno)));
     }
   }
-  const attach::MessageHeader header = attach::MakeHeader(type, payload.size(), version_);
+  const attach::MessageHeader header = attach::MakeHeader(type, payload.size());
   message.bytes.reserve(bytes);
   message.bytes.append(reinterpret_cast<const char*>(&header), sizeof header);
   message.bytes.append(payload.data(), payload.size());

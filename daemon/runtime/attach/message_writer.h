@@ -21,8 +21,6 @@ class MessageWriter {
   // Most bytes that wait until the peer reads.
   static constexpr size_t kUnsentBytesMax = 256 * 1024;
 
-  // Sets the protocol version in all later headers.
-  void set_version(uint16_t version) { version_ = version; }
   // For a connection with larger messages.
   void RaiseLimitBy(size_t bytes) { unsent_bytes_max_ = kUnsentBytesMax + bytes; }
 
@@ -44,7 +42,6 @@ class MessageWriter {
     std::vector<FileDescriptor> descriptors;
   };
 
-  uint16_t version_ = attach::kVersion;
   std::deque<Message> messages_;
   size_t unsent_bytes_ = 0;
   size_t unsent_bytes_max_ = kUnsentBytesMax;

@@ -305,7 +305,6 @@ void Trainers::Run(const ReportProgress& action) {
 void Trainers::Run(const StartReplica& action) {
   if (server_ == nullptr) return;
   attach::AttachReply reply;
-  reply.founder = action.founder;
   server_->SendReply(action.attach, reply);
 }
 

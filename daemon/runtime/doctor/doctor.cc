@@ -42,7 +42,6 @@ constexpr absl::Duration kQuickPiece = absl::Milliseconds(100);
 // Why a call to `address` has failed, in a few words.
 std::string Reason(const absl::Status& status, const std::string& address) {
   if (absl::IsDeadlineExceeded(status)) return "no answer in time";
-  if (absl::IsUnimplemented(status)) return "it is of an older release; update it";
   const std::string text = CleanText(status.message(), kReasonBytesMax);
   if (absl::IsUnavailable(status)) return WhyNotConnected(text);
   const size_t at = text.find(address + ": ");  // PeerClient puts it before the reason

@@ -34,7 +34,7 @@ class TestPulls {
 
   // Pulls one piece from `source`, out of memory of the same kind as `landing`. Calls `done` once,
   // unless the data plane stops before. A silent source may never answer. The piece has
-  // kTestPieceBytes >> halvings; a source before release 0.6 knows only 0.
+  // kTestPieceBytes >> halvings.
   void Pull(NodeId source, uint32_t halvings, std::shared_ptr<TestMemory> landing, Done done);
   // Whether the data of the last pull has begun to come. Any thread.
   bool is_receiving() const { return is_receiving_; }

@@ -161,8 +161,6 @@ StreamLinks::End* StreamLinks::EndForPull(Link* link) {
       return end == nullptr || end->is_retired;
     });
     if (link->own.empty()) return Dial(link, target);
-    // The oldest goes and the newest stays, because a peer with older software sends all answers
-    // over the newest.
     if (link->own.size() > wanted) {
       Retire(FindEnd(link->own.front()));
       continue;

@@ -326,11 +326,6 @@ void StreamLinks::OnFrame(End* end, const wire::PushFrame& frame, const PipeFram
     return ReplyToPush(end, id, frame.push_id, /*landed=*/false);
   }
   if (begins) {
-    // Data over another pipe than the request's means that the peer runs older software. That sends
-    // everything over one pipe, and accepts only a few. So go back to one pipe.
-    if (Link* link = UsableLink(end->peer); link != nullptr && pull->pipe != end->id) {
-      link->count.GiveUp();
-    }
     // A datagram's size is known only now, and BytesDue shrinks `landing` to it. The size of a pull
     // that is already expected must not change, because expected_bytes_ includes it.
     if (!pull->is_expected)

@@ -13,7 +13,7 @@
 namespace weightmesh {
 namespace {
 
-// Reads the text of FormatTraits. Unknown names, from a later release, are ignored.
+// Reads the text of FormatTraits.
 std::optional<UcxTraits> ParseTraits(absl::string_view text) {
   UcxTraits traits;
   bool good = true;
@@ -38,10 +38,8 @@ std::string FormatTraits(const UcxTraits& traits) {
                       " loopback=", traits.on_loopback ? 1 : 0);
 }
 
-// Returns the reason for the user, or an empty string if they fit. A peer of an earlier release
-// sends no traits, and is assumed to fit.
+// Returns the reason for the user, or an empty string if they fit.
 std::string WhyTraitsDoNotFit(const UcxTraits& ours, absl::string_view their_text) {
-  if (their_text.empty()) return "";
   const std::optional<UcxTraits> theirs = ParseTraits(their_text);
   if (!theirs.has_value()) return "the peer's description of its UCX cannot be read";
   // Over loopback, one release of UCX takes another for unreachable, and aborts when that connects.

@@ -21,7 +21,7 @@ struct UcxTraits {
   bool on_loopback = false;  // the loopback interface is its only device
 };
 
-// "major=1 minor=13 ...". A later release may add words; an earlier one ignores them.
+// "major=1 minor=13 ...".
 std::string FormatTraits(const UcxTraits& traits);
 
 // Why the two workers cannot work together, and what the user can do. Empty if they can, or if the

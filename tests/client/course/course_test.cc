@@ -276,24 +276,15 @@ TEST_F(CourseTest, TheSettingsKeepTheirText) {
   options_.settings = "mine";
   ASSERT_EQ(Init(), WEIGHTMESH_OK);
   EXPECT_STREQ(options_.settings,
-               "local_steps=30 (all trainers need one release), local_steps_from=None, "
+               "local_steps=30, local_steps_from=None, "
                "outer_momentum=None, outer_rate=1.0, mine");
   given_.given |= WEIGHTMESH_GIVEN_START | WEIGHTMESH_GIVEN_OUTER_MOMENTUM;
   given_.outer_momentum = 0.123456789;
   options_ = WEIGHTMESH_INIT(weightmesh_options);
   ASSERT_EQ(Init(), WEIGHTMESH_OK);
   EXPECT_STREQ(options_.settings,
-               "local_steps=30 (all trainers need one release), local_steps_from=0, "
+               "local_steps=30, local_steps_from=0, "
                "outer_momentum=0.123457, outer_rate=1");
-}
-
-TEST_F(CourseTest, TheNoteOnReleasesTakesNoRoomFromTheTrainersSettings) {
-  // With the planner's own settings this makes 252 of the 255 bytes allowed, so "(all trainers need
-  // one release)" must be left out.
-  const std::string mine(175, 'x');
-  given_.local_steps = 30;
-  options_.settings = mine.c_str();
-  EXPECT_EQ(Init(), WEIGHTMESH_OK);
 }
 
 TEST_F(CourseTest, WrongArgumentsAreRefusedWithTheCure) {

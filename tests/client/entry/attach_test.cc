@@ -254,8 +254,7 @@ TEST_F(AttachTest, StartTimeoutAndAStoppingDaemonHaveTheirOwnStatus) {
 
 TEST_F(AttachTest, AnotherVersionIsRefusedNamingBoth) {
   EXPECT_EQ(AttachRefused(ReplyCode::kVersion, "this daemon speaks version 7"), WEIGHTMESH_REFUSED);
-  EXPECT_HAS(message(), "version 7");
-  EXPECT_HAS(message(), "version " + std::to_string(attach::kVersion));
+  EXPECT_HAS(message(), "version 7, from libweightmesh " WEIGHTMESH_VERSION ". Stop the job");
   Detach();
   daemon_.on_request = [this](const attach::AttachRequest&) {
     daemon_.Send(MessageType::kAttachReply,
@@ -269,7 +268,7 @@ TEST_F(AttachTest, AnotherVersionIsRefusedNamingBoth) {
   };
   EXPECT_EQ(Attach(), WEIGHTMESH_REFUSED);
   EXPECT_HAS(message(), "version 8");
-  EXPECT_HAS(message(), "version " + std::to_string(attach::kVersion));
+  EXPECT_HAS(message(), "version " + std::to_string(kProtocolVersion));
 }
 
 TEST_F(AttachTest, GarbageIsRefused) {
@@ -330,7 +329,6 @@ TEST_F(AttachTest, AnArenaOfAnotherLayoutIsRefused) {
       [](attach::ArenaOffer* offer, control_page::ControlPage*) { offer->snapshot_bytes += 4096; },
       [](attach::ArenaOffer* offer, control_page::ControlPage*) { offer->control_bytes += 1; },
       [](attach::ArenaOffer*, control_page::ControlPage* page) { page->magic = 0; },
-      [](attach::ArenaOffer*, control_page::ControlPage* page) { page->version += 1; },
       [](attach::ArenaOffer*, control_page::ControlPage* page) { page->segments = 17; },
       [](attach::ArenaOffer*, control_page::ControlPage* page) { page->slots = 4; },
   };

@@ -126,8 +126,8 @@ TEST(FoundingRecord, EveryFieldCountsAndIsNamed) {
       {[](FoundingRecord* r) { r->weights_digest.low = 9; }, "the initial weights differ"},
       {[](FoundingRecord* r) { r->weights_digest = {}; },
        "allow_different_init is 1 here and 0 in the run"},
-      {[](FoundingRecord* r) { r->weights_digest = kWeightsOfFirst; },
-       "allow_different_init is 2 here and 0 in the run"},
+      {[](FoundingRecord* r) { r->weights_digest = kWeightsCopied; },
+       "allow_different_init is 3 here and 0 in the run"},
   };
   std::set<Digest> digests = {FoundingDigest(Record())};
   for (const Case& c : cases) {

@@ -54,21 +54,18 @@ TEST(LinkLoadMeter, ALongEarlierWaitDoesNotHideTheLinkThatIsSlowNow) {
 // other machines, and a new library reports 0.2 in exact averages. The rest must be waits within
 // the machine.
 TEST(PaceMeter, AWaitForARankOfTheSameMachineIsNoCollective) {
-  for (const uint64_t is_new_library : {0, 1}) {
-    PaceMeter meter;
-    absl::Time now = absl::UnixEpoch();
-    for (uint32_t step = 1; step <= 5; ++step) {
-      meter.Follow({.ranks = {.count = 2}, .waited = step * absl::Milliseconds(100)});
-      meter.Add(now += absl::Seconds(1),
-                {.steps = step,
-                 .seconds = 1.0 * step,
-                 .collective_seconds = 0.9 * step,
-                 .reports_consensus = is_new_library,
-                 .consensus_seconds = 0.2 * step},
-                {});
-    }
-    EXPECT_FLOAT_EQ(meter.Read(now, {}).collective_share, is_new_library != 0 ? 0.3 : 0.9);
+  PaceMeter meter;
+  absl::Time now = absl::UnixEpoch();
+  for (uint32_t step = 1; step <= 5; ++step) {
+    meter.Follow({.ranks = {.count = 2}, .waited = step * absl::Milliseconds(100)});
+    meter.Add(now += absl::Seconds(1),
+              {.steps = step,
+               .seconds = 1.0 * step,
+               .collective_seconds = 0.9 * step,
+               .consensus_seconds = 0.2 * step},
+              {});
   }
+  EXPECT_FLOAT_EQ(meter.Read(now, {}).collective_share, 0.3);
 }
 
 // Add takes the current findings, the main one first, and the seconds for which they have held. An

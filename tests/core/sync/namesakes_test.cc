@@ -46,20 +46,14 @@ TEST_F(NamesakesTest, ARunWithAMaximumSizeStartsWhenNoOtherTrainerHasComeForAWhi
 
 // Trainers that come to other daemons at the same moment must not found the run apart, each with
 // its own weights.
-TEST_F(NamesakesTest, WhereTheFirstWeightsWinTheFoundersAreNumberedAndSettleFirst) {
-  harness_.founding.weights_digest = kWeightsOfFirst;
+TEST_F(NamesakesTest, WhereTheFirstWeightsWinTheFoundersSettleFirst) {
+  harness_.founding.weights_digest = kWeightsCopied;
   harness_.Step(harness_.AttachEvent());
   for (uint32_t k : {1, 2}) Waits(k, {0, 1, 2});
   harness_.Advance(kFoundersSettle - absl::Milliseconds(1));
   EXPECT_FALSE(Started());
   harness_.Advance(absl::Milliseconds(300));
   ASSERT_TRUE(Started());
-  harness_.Step(LinkReady{CoreHarness::NodeOf(1), 101});
-  harness_.Step(LinkReady{CoreHarness::NodeOf(2), 102});
-  const std::vector<ReplicaId> founders = harness_.core().MakeSync().runs[0].founders;
-  const uint32_t founder = harness_.Only<StartReplica>().founder;
-  ASSERT_TRUE(founder >= 1 && founder <= 3) << founder;
-  EXPECT_EQ(founders[founder - 1], CoreHarness::ReplicaOf(0));
 }
 
 // Two jobs may use one run_id by mistake, and nothing shows which trainers belong together.

@@ -53,13 +53,6 @@ TEST_F(OldRun, CanBeJoinedThroughADaemonThatDidNotKnowIt) {
   EXPECT_EQ(harness_.All<StartSend>().size(), 1u) << "it is read like any other";
 }
 
-TEST_F(OldRun, IsBelievedIfADaemonDoesNotSendItsAge) {
-  Hear(1, absl::ZeroDuration());
-  EXPECT_EQ(Newest(), Round{kOldRound});
-  Hear(1, absl::ZeroDuration(), 100 * kOldRound);
-  EXPECT_EQ(Newest(), Round{kOldRound}) << "once";
-}
-
 TEST_F(OldRun, HasNoMoreRoundsThanItsAgeAllows) {
   Hear(1, absl::Seconds(1), kOldRound);
   EXPECT_EQ(Newest(), kNoRound);

@@ -47,7 +47,7 @@ class Liar {
 
   v1::ConnectRequest Offer(uint64_t node, const std::string& transport_address) const {
     v1::ConnectRequest request;
-    request.set_protocol_version(kPeerProtocolVersion);
+    request.set_protocol_version(kProtocolVersion);
     request.mutable_self()->mutable_node_id()->set_high(0xbad);
     request.mutable_self()->mutable_node_id()->set_low(node);
     request.mutable_self()->set_session(1);
@@ -244,7 +244,7 @@ TEST_F(HostilePeerTest, FalseCallsDoNoHarm) {
   }
 
   v1::GossipMessage gossip;
-  gossip.set_protocol_version(kPeerProtocolVersion);
+  gossip.set_protocol_version(kProtocolVersion);
   *gossip.mutable_self() = liar_.Offer(1, address).self();
   gossip.set_whole(true);
   for (uint64_t node = 2; node <= kNodesMax; ++node) {
@@ -263,7 +263,7 @@ TEST_F(HostilePeerTest, FalseCallsDoNoHarm) {
   for (int node = 0; node < 6000; ++node) *gossip.add_updates() = gossip.updates(0);
   EXPECT_EQ(liar_.Gossip(gossip).error_code(), grpc::INVALID_ARGUMENT) << "10,095 updates";
   v1::SyncMessage sync;
-  sync.set_protocol_version(kPeerProtocolVersion);
+  sync.set_protocol_version(kProtocolVersion);
   *sync.mutable_self() = liar_.Offer(1, address).self();
   sync.set_sequence(1);
   for (int run = 0; run < 100'000; ++run) sync.add_runs()->set_run_id(std::to_string(run));

@@ -129,7 +129,7 @@ class Lines(TokenTest):
         shared = ["--daemon-option=--detection-target-ms", "--daemon-option=60000"]
         options = "--regime=pretraining", "--site=office", "--daemon-option=--log-level=info"
         tells = python(TELLS_ENVIRONMENT + "; time.sleep(600)")
-        variables = {"WEIGHTMESH_RUN_ID": name, "WEIGHTMESH_STOP_RETURNS": "1"}
+        variables = {"WEIGHTMESH_RUN_ID": name}
         first = self.launch(*FIRST, *options, "--trusted-fabric", *shared, *tells, **variables)
         line = first.says(r"(?s)^    (\S.*sleep\(600\)')\n")[1]
         (environment,) = self.paste(line).events("ready")

@@ -26,7 +26,6 @@ PLACES = "local", "shared", "bucket"
 ENDS = "finish", "stop", "sigterm", "ctrl_c", "sigusr1", "kill"
 ENDS += (
     "stop_at_next_save",
-    "stop_that_returns",
     "refused_stop",
     "refused_sigterm",
     "refused_finish",
@@ -36,7 +35,6 @@ LAST_STEP = 2 * SAVE_STEPS
 # write would be the script's own.
 ONLY_FOR = {
     "stop_at_next_save": ["ddp-plain"],
-    "stop_that_returns": ["transformers", "lightning"],
     "refused_stop": [each for each in WAYS if each != "ddp-plain"],
     "refused_sigterm": ["mesh", "transformers", "lightning"],
     "refused_finish": ["mesh"],
@@ -123,11 +121,11 @@ class TableTest(TrainerJobTest):
         self.habits = "resumes"
         return LAST_STEP, LAST_STEP
 
-    def end_by_stop(self, launches=None, *options, returns=False):
+    def end_by_stop(self, launches=None, *options):
         launches = launches or self.train()
         self.assert_ends(stop := self.steer("stop", *options), 0)
         self.assert_all_end(launches, JOB_IS_OVER)
-        self.assertEqual(bool(self.notes(0, "returned")), returns)
+        self.assertFalse(self.notes(0, "returned"))
         step = int(re.search(r"saved step (\d+)", stop.output())[1])
         self.assertGreater(step, SAVE_STEPS + 2)
         repeats = re.search(r"repeats steps? (\d+)", stop.output())
@@ -137,9 +135,6 @@ class TableTest(TrainerJobTest):
 
     def end_by_stop_at_next_save(self):
         return self.end_by_stop(None, "--at-next-save")
-
-    def end_by_stop_that_returns(self):
-        return self.end_by_stop(self.train(WEIGHTMESH_STOP_RETURNS="1"), returns=True)
 
     def end_by_signal(self, number, launches=None, codes=None):
         launches = launches or self.train()

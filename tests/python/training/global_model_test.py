@@ -9,7 +9,6 @@ a replica times its steps.
 
 from __future__ import annotations
 
-import ctypes
 import threading
 import unittest
 from concurrent.futures import ThreadPoolExecutor
@@ -18,7 +17,6 @@ import numpy
 
 from meshes import SECONDS_MAX, MeshTest
 
-from weightmesh._native.library import library
 
 GLOBAL = {"local_steps": "auto", "start_step": 0}
 
@@ -95,14 +93,9 @@ class GlobalModel(MeshTest):
             address, read = own["w"].ctypes.data, mesh._replica.read_global
             for wrong in (97 * 64, 1, address), (1, 2**64 - 1, address), (0, 1, 0):
                 self.assertRaisesRegex(ValueError, "6208 parameters", read, *wrong)
-            arguments = mesh._replica._handle, ctypes.byref(mesh._weights.loaded)
-            with mesh._weights.lent():
-                library().weightmesh_show_global(*arguments, 1)
-                shown = own["w"].mean()
-                library().weightmesh_show_global(*arguments, 0)
-            return shown, own["w"].mean(), mesh.consensus(), own["w"].mean()
+            return own["w"].mean(), mesh.consensus(), own["w"].mean()
 
-        self.assertEqual(self.train([model(), model()], work, **GLOBAL), [(1, 2, True, 2)] * 2)
+        self.assertEqual(self.train([model(), model()], work, **GLOBAL), [(2, True, 2)] * 2)
 
     def test_a_bandwidth_makes_exchanges_rarer(self):
         def work(mesh, own):

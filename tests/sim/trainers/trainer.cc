@@ -68,8 +68,7 @@ void SimTrainer::Start() {
   request.replica_name = options_.name;
   request.founding = options_.founding;
   request.segment_bytes.assign(world_->options.segments, world_->options.segment_bytes);
-  request.knows_sites = true;
-  request.knows_shares = options_.knows_shares;
+  request.takes_shares = options_.takes_shares;
   request.follows_progress = world_->options.follows_progress;
   if (world_->options.copies_first && !joins()) {
     request.weights_tag = WeightsTag();

@@ -24,7 +24,7 @@ struct TrainerOptions {
   uint64_t rounds = 0;
   absl::Duration start_timeout;
   bool joins = false;  // joins a run that has started
-  bool knows_shares = true;
+  bool takes_shares = true;
 };
 
 enum class TrainerState {

@@ -153,10 +153,10 @@ class Controller:
             end_script(make_exit(code))
         return sequel == Sequel.RETURN or (sequel == Sequel.RESTART and has_saved)
 
-    def announce_resume(self, cause: str, advice: str = "") -> None:
+    def announce_resume(self, cause: str) -> None:
         """The usual `announce` for `conclude`: logs where the next start will resume."""
         if (saved := self.writes.saved) is not None:
-            _log.warning("%s: the next start goes on from step %d in %s%s", cause, *saved, advice)
+            _log.warning("%s: the next start goes on from step %d in %s", cause, *saved)
 
     def _name_cause(self, sequel: Sequel) -> str:
         if self.events.signal:

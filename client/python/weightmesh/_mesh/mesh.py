@@ -43,8 +43,8 @@ _RESCUE_PATH = "weightmesh-checkpoint.pt"  # for a Mesh without a checkpoint of 
 
 # The values of weightmesh_options.allow_different_init.
 _INIT = {"equal": 0, "own": 1, "first": COPY_FIRST}
-# Such models need a transfer at each entry, which earlier releases do in another way.
-_UNMIXED = b"buffers or frozen parameters (after 0.3.0; all trainers need one release)"
+# Such models need a transfer at each entry, so all replicas of a run must have such tensors or none.
+_UNMIXED = b"buffers or frozen parameters"
 
 
 class Round(NamedTuple):

@@ -98,18 +98,6 @@ class Tensor(ctypes.Structure):
     )
 
 
-# The argument of Weights.orthogonalize, which the library never calls. It keeps the layout.
-class Matrix(Sized):
-    """weightmesh_matrix"""
-
-    _fields_ = fields(
-        ("tensor rows columns", c_uint64), ("weights outer", c_void_p), ("share", c_double)
-    )
-
-
-ORTHOGONALIZE = ctypes.CFUNCTYPE(None, POINTER(Matrix), c_void_p)
-
-
 # The present addresses of the model's tensors, for each call that uses them.
 class Weights(Sized):
     """weightmesh_weights"""
@@ -120,8 +108,6 @@ class Weights(Sized):
         ("stream", c_void_p),
         ("flags", c_uint64),
         ("untrained decay", c_void_p),
-        ("orthogonalize", ORTHOGONALIZE),
-        ("context", c_void_p),
         ("learning_rate", c_double),
         ("replaced", c_void_p),
         ("samples", c_double),
@@ -148,7 +134,7 @@ class Options(Sized):
         ("memory snapshot_memory peers", c_uint32),
         ("start_patience_ms", c_uint64),
         ("counts_steps is_transfer", c_uint32),
-        ("start_step guest", c_uint64),
+        ("start_step", c_uint64),
         ("settings", c_char_p),
         ("lineage shared_step", c_uint64),
         ("prepare_join", PREPARE_JOIN),
@@ -170,7 +156,7 @@ class Streaming(Sized):
 
     _fields_ = fields(
         ("outer_rate outer_momentum", c_double),
-        ("peers local_steps chosen replicas momentum_steps orthogonalizes run_steps", c_uint64),
+        ("peers local_steps chosen run_steps", c_uint64),
         ("step_seconds", c_double),
         ("is_from_scratch regime", c_uint64),
     )
@@ -221,7 +207,7 @@ class Joined(Sized):
         ("round replicas", c_uint64),
         ("blob", c_void_p),
         ("blob_bytes", c_size_t),
-        ("founder start_id rounds_before", c_uint64),
+        ("start_id rounds_before", c_uint64),
     )
 
 
@@ -305,7 +291,7 @@ _RESULTS = {
 def library_path() -> str:
     """$WEIGHTMESH_LIBRARY, the library in the wheel, or the name of the system's."""
     in_wheel = pathlib.Path(__file__).parent.with_name("libweightmesh.so")
-    usual = str(in_wheel) if in_wheel.exists() else "libweightmesh.so.0"
+    usual = str(in_wheel) if in_wheel.exists() else "libweightmesh.so.1"
     return os.environ.get("WEIGHTMESH_LIBRARY") or usual
 
 

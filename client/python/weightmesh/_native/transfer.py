@@ -146,8 +146,8 @@ class Transfer(_library.Sized):
     )
 
     def asks_for_brief(self) -> bool:
-        """Whether the joiner wants compressed state. An older library's struct lacks that field."""
-        return bool(self.struct_size > Transfer.is_brief.offset and self.is_brief)
+        """Whether the joiner wants compressed state."""
+        return bool(self.is_brief)
 
     def describe(self, parts: Parts) -> None:
         """Points this struct at `parts`, which then stays alive until its `end` is called."""

@@ -203,8 +203,7 @@ class Handover:
             # Tells the search for master weights where the sender's optimizer keeps them.
             self._weights.optimizers.masters.of_donor = fetched.pop(_MASTERS, set())
         self._weights.take(fetched)
-        # A blob of an older release has no job.
-        if record is not None and "job" in record:
+        if record is not None:
             job, is_resumed = record["job"]
             self._tracker.take_job(Job(*job), is_resumed)
         if record is not None:

@@ -17,9 +17,7 @@ process's record of deferred signals.
 from __future__ import annotations
 
 import contextlib
-import functools
 import logging
-import os
 import sys
 from pathlib import Path
 from typing import Callable
@@ -35,9 +33,6 @@ from .._storage.locations import local_locations
 from . import _time_limit
 
 _log = logging.getLogger("weightmesh")
-
-RETURN_VARIABLE = "WEIGHTMESH_STOP_RETURNS"  # 1: after a stop, `fit` or `train` returns
-_RETURN_ADVICE = f". The script ends here; with {RETURN_VARIABLE}=1 the training returns to it"
 
 
 class StopHandler:
@@ -105,14 +100,11 @@ class StopHandler:
         """
         controller, sequel = self._controller, self.plan.sequel
         signals.interrupt.is_saving = False
-        wants_return = os.environ.get(RETURN_VARIABLE, "") not in ("", "0")
-        if sequel == Sequel.STOP and wants_return and controller.writes.error is None:
-            sequel = Sequel.RETURN
         if sequel == Sequel.CALL_HANDLER and make_exit is not None:
             sequel = Sequel.EXIT
-        advice = _RETURN_ADVICE if sequel == Sequel.STOP else ""
-        announce = functools.partial(controller.announce_resume, advice=advice)
-        ends_loop = controller.conclude(sequel, announce, make_exit=make_exit or SystemExit)
+        ends_loop = controller.conclude(
+            sequel, controller.announce_resume, make_exit=make_exit or SystemExit
+        )
         if not ends_loop:
             self.plan = SavePlan()
         return ends_loop

@@ -16,7 +16,7 @@ from .arguments.request import Request
 from .host.addresses import Address
 from .invitation import TokenHandover
 
-VARIABLES = "WEIGHTMESH_RUN_ID", regime.VARIABLE, "WEIGHTMESH_STOP_RETURNS"
+VARIABLES = "WEIGHTMESH_RUN_ID", regime.VARIABLE
 # Two daemons must agree on these, or they have no path in common or different timeouts.
 _DAEMON_OPTIONS = {
     "--detection-target-ms",

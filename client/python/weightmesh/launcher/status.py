@@ -76,7 +76,7 @@ def _step(replicas: list[Json]) -> int:
 
 
 def _trainers(topology: Json, run_id: str) -> list[Json]:
-    """The reports of the run's live trainers. Those of older releases send none."""
+    """The reports of the run's live trainers."""
     own = [each for each in topology["replicas"] if each["run_id"] == run_id]
     return [each["trainer"] for each in own if each["reachable"] and "trainer" in each]
 
@@ -134,7 +134,7 @@ def _describe_checkpoints(trainers: list[Json]) -> Iterator[str]:
 
 def _describe_reports(stats: Json, run_id: str) -> Iterator[str]:
     """The values that the script has passed to Mesh.report, averaged over the replicas."""
-    for each in stats.get("run_scalars", []):  # an older daemon has none
+    for each in stats.get("run_scalars", []):
         if each["run_id"] == run_id:
             replicas = count(int(each["replicas"]), "replica")
             yield f"  {each['name']} {float(each['mean']):.5g}, the mean of {replicas}"

@@ -46,14 +46,6 @@ void JoinProgress::Advance() {
   if (context_.model.quantized().empty()) stage_ = Stage::kDone;
 }
 
-// Whether the replica trains from 8-bit values, and a peer can still supply the exact ones.
-bool JoinProgress::AwaitsExact() const {
-  const auto is_exact = [](const auto& each) {
-    return each.second.trains() && !each.second.is_quantized;
-  };
-  return stage_ == Stage::kBrief && std::ranges::any_of(context_.membership.peers(), is_exact);
-}
-
 // How many segments the replica still needs before it can train.
 uint32_t JoinProgress::Awaited() const {
   const GlobalModel& model = context_.model;

@@ -42,8 +42,6 @@ class JoinProgress {
   bool is_brief() const { return is_brief_; }
   // How many segments the replica still needs before it can train.
   uint32_t Awaited() const;
-  // Whether it trains from quantized values, and another replica can still supply the exact ones.
-  bool AwaitsExact() const;
 
  private:
   bool IsExactStateQuick() const;

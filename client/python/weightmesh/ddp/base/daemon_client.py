@@ -32,8 +32,8 @@ from .keys import Key
 
 NONE = 2**64 - 1  # no node rank, or no step
 # Each message begins with a header, whose third and fourth fields are its type and payload size.
-_HEADER = struct.Struct("<IHHIHH")
-_MAGIC, _VERSION = 0x31414D57, 4
+_HEADER = struct.Struct("<IHHII")
+_MAGIC, _VERSION = 0x31414D57, 5
 _REQUEST, _REPLY = 19, 20  # the types of messages
 # The kinds of replies, as in collective::AnswerType.
 _GO = 0  # the request is done
@@ -304,7 +304,7 @@ class DaemonClient:
         options = struct.pack("<24Q", request.op, *request.key, *numbers, *of_loop, *of_machine)
         present = struct.pack(f"<Q{len(self.present)}I", len(self.present), *self.present)
         payload = pack_strings(options, self._membership) + present + pack_strings(request.value)
-        header = _HEADER.pack(_MAGIC, _VERSION, _REQUEST, len(payload), _VERSION, 0)
+        header = _HEADER.pack(_MAGIC, _VERSION, _REQUEST, len(payload), 0)
         self.socket.sendall(header + payload)
 
     def _exchange(self, request: Request) -> Reply:
@@ -336,7 +336,7 @@ class DaemonClient:
 
     def _receive(self) -> Reader:
         """Returns the next reply's payload. Raises Stop if the daemon rejects the connection."""
-        _, _, kind, size, _, _ = _HEADER.unpack(self._read(_HEADER.size))
+        _, _, kind, size, _ = _HEADER.unpack(self._read(_HEADER.size))
         reader = Reader(self._read(size))
         if kind == _REPLY:
             return reader

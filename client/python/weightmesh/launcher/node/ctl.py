@@ -63,7 +63,7 @@ class DaemonClient(NamedTuple):
         return json.loads(done.stdout)
 
     def progress(self) -> dict[str, Any]:
-        """Each training run's progress, by its id. Empty if the daemon is silent or too old."""
+        """Each training run's progress, by its id. Empty if the daemon is silent."""
         try:
             return {run["run_id"]: run for run in self.query("status")["runs"]}
         except (RuntimeError, OSError):

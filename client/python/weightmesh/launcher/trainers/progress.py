@@ -61,7 +61,7 @@ def describe_bottleneck(found: Json) -> str:
 
 
 def _other_incidents(run: Json, shown: Json) -> list[Json]:
-    """The run's incidents, except for the bottleneck already `shown`. Older daemons list none."""
+    """The run's incidents, except for the bottleneck already `shown`."""
     keys = "kind", "node_id", "is_stall", "is_awaited"  # together they identify a bottleneck
     return [
         each
