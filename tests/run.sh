@@ -148,7 +148,7 @@ install_packages() {
   has_step kubelet && sections+=(containers)
   has_step 'debian-13|bare-wheels' && sections+=("bare root")
   has_step 'wheels|bare-wheels' && sections+=(wheels)
-  if has_step 'long|old-pytorch' || [[ "$label" =~ ^(bench|demo|python)$ ]]; then sections+=(paper benchmarks); fi
+  if has_step long || [[ "$label" =~ ^(bench|demo|python)$ ]]; then sections+=(paper benchmarks); fi
   [ -z "${chosen[*]}$preset$label$fuzz_seconds" ] || sections+=("every check")
   deploy/install_packages.sh "${sections[@]}" || return 1
   if has_step 'lint|release|long|old-transformers|slurm' || [[ "$preset" =~ ^(dev|release)$ ]] ||
@@ -329,6 +329,11 @@ test_rdma() {
     python3 -B -u -m unittest discover --verbose --start-directory tests/rdma --pattern '*_test.py'
 }
 
+# The oldest PyTorch that the package works with, in an environment of its own.
+install_old_pytorch() {
+  /usr/bin/python3 -m venv "$1" && "$1/bin/pip" install --quiet --no-cache-dir torch==2.6.0 numpy
+}
+
 # Each older release lies in a folder of its own, before the environment's packages.
 # 5.3 is the first that lets a machine rejoin under --ddp. It would import the environment's package kernels, which is
 # too new for it.
@@ -409,7 +414,9 @@ for name in "${chosen[@]}"; do
       check "clang-tidy: daemon/core, daemon/mem" build clang all tidy ;;
     fuzz) step "build: fuzz" build fuzz && check "fuzz: 30 s each" fuzz 30 ;;
     old-pytorch)
-      WEIGHTMESH_TEST_PYTHON=/usr/bin/python3 run=old-pytorch build_and_test release -L '^python$' "${up_to_long[@]}" ;;
+      old=$(dirname "$environment")/pytorch-2.6
+      step "PyTorch 2.6" install_old_pytorch "$old" &&
+        WEIGHTMESH_TEST_PYTHON=$old/bin/python run=old-pytorch build_and_test release -L '^python$' "${up_to_long[@]}" ;;
     old-transformers)
       step "build: release" build release "${programs[@]}" && check "tests: older transformers" test_old_transformers ;;
     slurm) run=slurm build_and_test release -L '^slurm$' ;;

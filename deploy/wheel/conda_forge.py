@@ -35,7 +35,7 @@ from pathlib import Path
 from typing import Any
 
 GLIBC = "2.28"  # the oldest that the wheels must run on
-FETCHER = "py-rattler==0.25.0"  # the last release for Python 3.8
+FETCHER = "py-rattler==0.25.0"
 _CHANNEL_VARIABLE = "WEIGHTMESH_CONDA_CHANNEL"
 _HERE = Path(__file__).resolve().parent
 _PLATFORMS = {"x86_64": "linux-64", "aarch64": "linux-aarch64"}

@@ -112,7 +112,7 @@ class Wheel(abc.ABC):
         url = os.environ.get("WEIGHTMESH_PROJECT_URL", "").strip()
         (info / "METADATA").write_text(
             f"Metadata-Version: 2.1\nName: {self.package.replace('_', '-')}\nVersion: {VERSION}\n"
-            "Requires-Python: >=3.8\nClassifier: Operating System :: POSIX :: Linux\n"
+            "Requires-Python: >=3.9\nClassifier: Operating System :: POSIX :: Linux\n"
             + self.metadata
             + (f"Project-URL: Repository, {url}\n" if url else "")
             + "Description-Content-Type: text/markdown\n\n"

@@ -11,7 +11,6 @@ import subprocess
 import sys
 import tempfile
 import unittest
-from unittest import mock
 
 from checkpoint import checkpoint_file_test
 import numpy
@@ -117,15 +116,12 @@ class Modules(checkpoint_file_test.EitherKind, unittest.TestCase):
         for content in network(9).state_dict(), network(9), {**entries, "state": {"a": trap}}:
             torch.save(content, self.path)
             self.assert_refused("not a checkpoint")
-            with mock.patch("weightmesh._storage.module._SAFE_LOAD_FROM", (99,)):
-                self.assert_refused("not a checkpoint")
             self.write(10)
         self.assertEqual(os.listdir(self.folder), ["model.pt"])
 
     def test_checksums_are_written_even_if_the_program_has_turned_them_off(self):
-        if hasattr(torch.serialization, "set_crc32_options"):
-            torch.serialization.set_crc32_options(False)
-            self.addCleanup(torch.serialization.set_crc32_options, True)
+        torch.serialization.set_crc32_options(False)
+        self.addCleanup(torch.serialization.set_crc32_options, True)
         self.write(1)
         self.assert_holds(1)
 

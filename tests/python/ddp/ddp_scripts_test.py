@@ -36,7 +36,7 @@ class Scripts(DdpTest):
         self.assertEqual(list(self.folder.glob("weightmesh-model*")), [])
 
     def test_two_machines_of_two_ranks(self):
-        compiles = ["compiled"] if hasattr(torch, "compiler") else []
+        compiles = ["compiled"]
         scripts = "collectives", "large_collectives", "adversaries", *compiles
         scripts += "compresses", "evaluates"
         cache = {"TORCHINDUCTOR_CACHE_DIR": str(self.folder / "compiler")}

@@ -100,7 +100,6 @@ class Readme(ExampleTest):
         self.assert_one_model(2, first, self.launch(printed, other_clone))
         self.assertIn("training begins", first.errors())
 
-    @unittest.skipUnless(hasattr(torch.amp, "GradScaler"), "needs PyTorch 2.3")
     def test_so_does_the_script_for_those_who_come_from_ddp(self):
         page = Page("client/docs/from-ddp.md")
         (self.clone / "train.py").write_text(page.take("python"), encoding="utf-8")

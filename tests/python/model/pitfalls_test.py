@@ -106,7 +106,6 @@ class Changes(MeshTest):
         self.assertEqual(sum("same batches" in line for line in logged.output), 2)
         self.assertEqual(sum("from 2 to 1" in line for line in logged.output), 1)
 
-    @unittest.skipUnless(hasattr(torch, "compile"), "this PyTorch cannot compile")
     def test_a_compiled_function_may_call_step(self):
         model = linear(1)
         with self.mesh(torch.compile(model, backend="eager"), "r") as mesh:

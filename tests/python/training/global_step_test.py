@@ -23,7 +23,7 @@ from weightmesh._model.tables import find_tables
 
 STEPS = 160  # so the momentum lasts 10 steps
 GAIN = 2**0.5 + 1.5  # expected for the four noisy replicas of OuterStep.trained
-FUSED = {"fused": True} if torch.__version__ >= "2.4" else {}
+FUSED = {"fused": True}
 
 
 def singular_values(matrix: Any) -> Any:

@@ -25,7 +25,6 @@ import daemons  # noqa: F401 (it finds the package)
 from weightmesh._model.module import ModuleWeights
 
 HOOKS = importlib.import_module("torch.optim.optimizer")
-needs_hooks = unittest.skipUnless(torch.__version__ >= "2.0", "needs the hooks of PyTorch 2.0")
 
 
 class AdamW8bit(torch.optim.Optimizer):
@@ -153,7 +152,6 @@ class Followed(Trained):
                 self.train(each.step)
 
 
-@needs_hooks
 class FollowedWithoutHooks(Followed):
     def setUp(self) -> None:
         super().setUp()
@@ -161,7 +159,6 @@ class FollowedWithoutHooks(Followed):
             self.enterContext(mock.patch.dict(hooks, clear=True))
 
 
-@needs_hooks
 class Calls(Trained):
     def test_all_updates_of_a_step_count(self) -> None:
         first, second = self.make(0.1), self.make(0.01, values=[self.module.bias])

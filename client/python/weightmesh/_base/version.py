@@ -1,7 +1,7 @@
-"""The version number of this package.
+"""The version number of this package, and the oldest PyTorch that it works with.
 
-Its only source is the repository's top CMakeLists.txt, so that the package and the C library cannot
-disagree. An installation has a copy of the number in version.txt.
+The number's only source is the repository's top CMakeLists.txt, so that the package and the C
+library cannot disagree. An installation has a copy of the number in version.txt.
 """
 
 from __future__ import annotations
@@ -29,3 +29,8 @@ def _read() -> str:
 
 
 VERSION = _read()
+
+
+def is_pytorch_too_old(version: str) -> bool:
+    """Before 2.6, a checkpoint could run code even if it was loaded with `weights_only`."""
+    return tuple(map(int, version.split(".")[:2])) < (2, 6)

@@ -142,7 +142,7 @@ class InitialModel:
             "code is not stored, and the model lacked this when the Mesh was made. Set it before "
             "that, or store a name in its place": new_code,
             "torch.load refuses such a tensor, because it could run code. Name its classes in "
-            "torch.serialization.add_safe_globals, from PyTorch 2.6 on": unreadable,
+            "torch.serialization.add_safe_globals": unreadable,
         }
         for cause, names in causes.items():
             if names - self._reported:

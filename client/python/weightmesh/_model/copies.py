@@ -177,7 +177,7 @@ def _split(whole: torch.Tensor, views: _Views) -> list[torch.Tensor]:
 
 
 def _copy_all(targets: _Views, sources: _Views) -> None:
-    if hasattr(torch, "_foreach_copy_") and targets[0].device == sources[0].device:  # from 2.1 on
+    if targets[0].device == sources[0].device:
         torch._foreach_copy_(list(targets), list(sources))
     else:
         for target, source in zip(targets, sources):

@@ -42,8 +42,6 @@ def _is_borrowed(tensor: torch.Tensor) -> bool:
         return False
     if type(tensor.data) is not torch.Tensor:  # such as a DTensor, which has no memory of its own
         return False
-    if not hasattr(torch.UntypedStorage, "resizable"):  # an older PyTorch cannot tell
-        return True
     return not tensor.untyped_storage().resizable()
 
 

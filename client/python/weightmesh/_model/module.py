@@ -206,7 +206,7 @@ class ModuleWeights(Weights):
     # --- each step ---
 
     def untraced(self, function):
-        return torch.compiler.disable(function) if hasattr(torch, "compiler") else function
+        return torch.compiler.disable(function)
 
     def watch(self):
         self._steps += 1
@@ -417,7 +417,4 @@ def _view(tensor):
 def _version_raiser(values):
     """A function that raises the versions of the values. A backward pass is then an error if its
     forward pass came before."""
-    if [int(number) for number in torch.__version__.split(".")[:2]] >= [2, 6]:
-        return functools.partial(torch.autograd.graph.increment_version, values)
-    # To write to an empty view raises the version of the whole tensor.
-    return functools.partial(torch._foreach_zero_, [v.detach().unsqueeze(0)[:0] for v in values])
+    return functools.partial(torch.autograd.graph.increment_version, values)

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import sys
 from typing import Any, Sequence
 
+from .._base.version import is_pytorch_too_old
 from .._values.values import is_tensor
 from .arrays import ArrayWeights
 from .trees import CONTAINERS, flatten
@@ -31,6 +33,8 @@ def read_weights(
             f"the model is a {type(model).__name__}; Mesh takes a torch.nn.Module, or lists and "
             "dictionaries of modules or of NumPy arrays"
         )
+    if is_pytorch_too_old(version := sys.modules["torch"].__version__):
+        raise RuntimeError(f"weightmesh needs PyTorch 2.6 or later, and this is {version}")
     from .group_module import GroupWeights  # these need PyTorch
     from .module import ModuleWeights, unwrap
     from .sharded_module import ShardWeights, is_sharded

@@ -17,7 +17,6 @@ from __future__ import annotations
 
 import contextlib
 import datetime
-import inspect
 import io
 import logging
 import pickle
@@ -175,10 +174,7 @@ def world_ranks(processes: int) -> Ranks:
 
 
 def add_gloo_group(group: dist.ProcessGroup, ranks: list[int]) -> None:
-    """Creates the gloo group for `group` in advance. All processes of the world must call it.
-
-    Unlike the constructor of ProcessGroupRanks, this also works for a subgroup before PyTorch 2.1.
-    """
+    """Creates the gloo group for `group` in advance. All processes of the world must call it."""
     _gloo_groups[group] = dist.new_group(ranks, _TIMEOUT, "gloo")
 
 
@@ -186,8 +182,6 @@ def _new_gloo_group(group: dist.ProcessGroup, count: int) -> Any:
     """A gloo group with the ranks of `group`, created without the processes outside it."""
     ranks = [dist.distributed_c10d.get_global_rank(group, k) for k in range(count)]
     options: Any = {} if count == dist.get_world_size() else {"use_local_synchronization": True}
-    if options.keys() - inspect.signature(dist.new_group).parameters:
-        return group  # before PyTorch 2.1 the processes outside the group would have to take part
     try:
         return dist.new_group(ranks, _TIMEOUT, "gloo", **options)
     except RuntimeError as error:

@@ -2,7 +2,7 @@
 
 files.py has the logic for atomic writes, and format.py lists the contents. This module adds what is
 specific to PyTorch: streaming tensors from the GPU, reading the header without loading tensors, and
-unpickling without running code, also on PyTorch versions where `weights_only` is not safe.
+unpickling without running code.
 
 A checkpoint is a dict of *entries*, such as "step" and "model". The methods of ModuleFile implement
 the abstract ones of ZipCheckpoint.
@@ -18,7 +18,6 @@ import collections
 import io
 import pickle
 import threading
-import types
 import zipfile
 from typing import IO, Any, Hashable, Mapping
 
@@ -33,25 +32,6 @@ from .entries import Checkpoint, damaged, foreign
 from .files import ZipCheckpoint
 from .locations import Location
 
-# Before this release `weights_only` could easily be made to run code, and at first it refused
-# floats. A crafted file can still corrupt memory before 2.10, so a checkpoint must be trusted.
-_SAFE_LOAD_FROM = (2, 6)
-# Everything that unpickling a plain tensor needs to import, as (module, name).
-_TENSOR_PARTS = {
-    ("collections", "OrderedDict"),
-    ("torch", "Size"),
-    ("torch", "Tensor"),
-    ("torch", "per_channel_affine"),
-    ("torch", "per_channel_affine_float_qparams"),
-    ("torch", "per_tensor_affine"),
-    ("torch._tensor", "_rebuild_from_type_v2"),
-    ("torch._utils", "_rebuild_qtensor"),
-    ("torch._utils", "_rebuild_sparse_tensor"),
-    ("torch._utils", "_rebuild_tensor_v2"),
-    ("torch._utils", "_rebuild_tensor_v3"),
-    ("torch.serialization", "_get_layout"),
-    ("torch.storage", "UntypedStorage"),
-}
 _safe_globals_lock = threading.Lock()  # PyTorch has one list for the process
 
 
@@ -126,21 +106,10 @@ def find_unreadable(values: Mapping[str, object], own: object = ()) -> set[str]:
 def _load(file: IO[bytes], own: object) -> Any:
     """torch.load that allows only plain tensors, and the Tensor subclasses found in `own`."""
     kinds = {type(tensor) for tensor in tensors_in(own)} - {torch.Tensor}
-    if tuple(map(int, torch.__version__.split(".")[:2])) >= _SAFE_LOAD_FROM:
-        with _safe_globals_lock:
-            added: Any = list(kinds.difference(torch.serialization.get_safe_globals()))
-            with torch.serialization.safe_globals(added):
-                return torch.load(file, map_location="cpu", weights_only=True)
-
-    # An older PyTorch gets an unpickler of our own, in a stand-in for the module `pickle`.
-    class Unpickler(_TensorUnpickler):
-        allowed = _TENSOR_PARTS | {(kind.__module__, kind.__qualname__) for kind in kinds}
-
-    reader = types.ModuleType("tensors_only")
-    vars(reader).update(Unpickler=Unpickler)
-    # Not torch.load: that of PyTorch 1.13.0 ignores its argument pickle_module.
-    with torch.serialization._open_zipfile_reader(file) as archive:
-        return torch.serialization._load(archive, "cpu", reader)
+    with _safe_globals_lock:
+        added: Any = list(kinds.difference(torch.serialization.get_safe_globals()))
+        with torch.serialization.safe_globals(added):
+            return torch.load(file, map_location="cpu", weights_only=True)
 
 
 class _Placeholder:
@@ -162,18 +131,3 @@ class _OutlineUnpickler(pickle.Unpickler):
 
     def persistent_load(self, unused: object) -> None:
         return None
-
-
-class _TensorUnpickler(pickle.Unpickler):
-    """A replacement for `weights_only` on old PyTorch. It imports only what is `allowed`."""
-
-    allowed = _TENSOR_PARTS
-
-    def find_class(self, module: str, name: str) -> object:
-        is_dtype = module == "torch" and isinstance(vars(torch).get(name), torch.dtype)
-        if not is_dtype and (module, name) not in self.allowed:
-            raise pickle.UnpicklingError(f"{module}.{name} is no part of a tensor")
-        found = super().find_class(module, name)
-        if name == "_rebuild_from_type_v2":  # PyTorch 1.13 fails on the empty state of Python 3.11
-            return lambda make, kind, arguments, state: found(make, kind, arguments, state or {})
-        return found

@@ -43,7 +43,7 @@ def _dumping_with_checksums() -> Iterator[None]:
     """Turns checksums on while any thread dumps. A program can turn them off for the process."""
     with _lock:
         _dumping.add(threading.get_ident())
-        if not getattr(torch.serialization, "get_crc32_options", lambda: True)():  # since 2.6
+        if not torch.serialization.get_crc32_options():
             torch.serialization.set_crc32_options(True)
             _after_last_dump.callback(torch.serialization.set_crc32_options, False)
     try:

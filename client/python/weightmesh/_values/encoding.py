@@ -5,7 +5,7 @@ tensors. Numbers, strings and None stand for themselves. Every other value becom
 `[type, content, *details]`, such as `["tuple", [1, 2]]`. Large tensors are stored elsewhere, and
 only a reference to them appears in the JSON. That skeleton is called an *outline*.
 
-Checkpoints and older releases use this encoding, so a type's name must never change its meaning.
+Checkpoints use this encoding, so a type's name must never change its meaning.
 """
 
 from __future__ import annotations
@@ -128,10 +128,10 @@ def decode(
     if kind == "tensor":
         return torch.tensor(content, dtype=torch_dtype(details[0]), device="cpu")
     if kind == "sparse":
-        # A bad index could write to any memory, so have them checked. Older PyTorch always does.
-        is_optional = hasattr(torch.sparse, "check_sparse_tensor_invariants")
-        check: dict[str, Any] = {"check_invariants": True} if is_optional else {}
-        return torch.sparse_coo_tensor(inner(content), inner(details[0]), details[1], **check)
+        # A bad index could write to any memory, so have them checked.
+        return torch.sparse_coo_tensor(
+            inner(content), inner(details[0]), details[1], check_invariants=True
+        )
     from torch.distributed.tensor import DTensor, Replicate, Shard
 
     shard_dims, shape, stride = details
@@ -150,7 +150,7 @@ def is_plain_tensor(tensor: torch.Tensor) -> bool:
 
 def _with_type(node: Any, kind: str, *details: object) -> list[object]:
     """Tags a node with its original type. "made" is the general form; the others predate it."""
-    # These short forms stay, because older releases and checkpoints use them.
+    # These short forms stay, because stored checkpoints use them.
     if kind in ("Counter", "set", "tuple"):
         content = node[1]
         return [kind.lower(), content]

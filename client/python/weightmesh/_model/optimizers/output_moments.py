@@ -20,8 +20,7 @@ import weakref
 from typing import Any, Callable, Iterable
 
 import torch
-
-from .step_calls import is_compiling
+from torch.compiler import is_compiling
 
 _log = logging.getLogger("weightmesh")
 
@@ -75,11 +74,9 @@ _owners: weakref.WeakValueDictionary[int, OutputMoments] = weakref.WeakValueDict
 
 @functools.lru_cache(maxsize=None)
 def _wrap_adam() -> None:
-    """Runs once. AdamW has its own function before PyTorch 2.6, and uses Adam's since then."""
-    for name in "adam", "adamw":
-        module = importlib.import_module(f"torch.optim.{name}")
-        if hasattr(module, name):
-            setattr(module, name, _with_output_layers_apart(getattr(module, name)))
+    """Runs once. AdamW calls the same function."""
+    module: Any = importlib.import_module("torch.optim.adam")
+    module.adam = _with_output_layers_apart(module.adam)
 
 
 def _with_output_layers_apart(adam: Callable[..., None]) -> Callable[..., None]:

@@ -1,18 +1,22 @@
 """Notifies listeners of each `optimizer.step()` in the process, on the calling thread.
 
 A Mesh listens, to learn which optimizers train its model and how often they update it. This uses
-PyTorch's global step hooks. So it sees nothing before PyTorch 2.0, under torch.compile, or when a
+PyTorch's global step hooks. So it sees nothing under torch.compile, or when a
 CUDA graph is replayed. tracked_optimizer.py has fallbacks for those cases.
 """
 
 from __future__ import annotations
 
-import importlib
 import threading
 import weakref
 from typing import Protocol
 
 import torch
+from torch.compiler import is_compiling
+from torch.optim.optimizer import (
+    register_optimizer_step_post_hook,
+    register_optimizer_step_pre_hook,
+)
 
 
 class Listener(Protocol):
@@ -23,9 +27,6 @@ class Listener(Protocol):
 listeners: weakref.WeakValueDictionary[int, Listener] = weakref.WeakValueDictionary()  # by id
 
 _thread = threading.local()  # `ended` is the id of the optimizer that finished last
-# Whether torch.compile is tracing. The function's home differs between releases of PyTorch.
-_public_is_compiling = getattr(getattr(torch, "compiler", None), "is_compiling", None)
-is_compiling = _public_is_compiling or getattr(torch._utils, "is_compiling", lambda: False)
 
 
 def _before(*unused: object) -> None:
@@ -48,7 +49,5 @@ def _after(optimizer: torch.optim.Optimizer, *unused: object) -> None:
 
 
 # The hooks are never removed, because changing their list would break a step on another thread.
-_hooks = importlib.import_module("torch.optim.optimizer")
-if hasattr(_hooks, "register_optimizer_step_post_hook"):
-    _hooks.register_optimizer_step_pre_hook(_before)
-    _hooks.register_optimizer_step_post_hook(_after)
+register_optimizer_step_pre_hook(_before)
+register_optimizer_step_post_hook(_after)

@@ -17,11 +17,11 @@ import torch
 from . import patching
 
 
-def unfit(cause: object, oldest: str = "1.13") -> SystemExit:
+def unfit(cause: object) -> SystemExit:
     """Returns the error for a release of PyTorch with which the hooks do not work."""
     return SystemExit(
         f"weightmesh: the hooks of --ddp do not fit PyTorch {torch.__version__} ({cause}). Install "
-        f"a release from {oldest} to 2.16, or a newer weightmesh"
+        f"a release from 2.6 to 2.16, or a newer weightmesh"
     )
 
 
@@ -60,15 +60,14 @@ class Name(NamedTuple):
         return functools.reduce(getattr, owners, importlib.import_module(self.module)), name
 
 
-def check(names: tuple[Name, ...], oldest: str = "1.13") -> None:
+def check(names: tuple[Name, ...]) -> None:
     """Exits unless all names exist. `oldest` is the first release of PyTorch that has them."""
     for each in names:
         if not each.exists():
-            raise unfit(f"{each.module} has no {each.path}", oldest)
+            raise unfit(f"{each.module} has no {each.path}")
 
 
 _C10D, _DDP = "torch.distributed.distributed_c10d", "torch.nn.parallel.distributed"
-_SCALER = "torch.amp" if hasattr(getattr(torch, "amp", None), "GradScaler") else "torch.cuda.amp"
 # For process groups, DistributedDataParallel, moves of a module, and GradScaler.
 FOR_ALL_SCRIPTS = (
     (WORK := Name("torch", "_C._distributed_c10d.Work")),
@@ -80,7 +79,7 @@ FOR_ALL_SCRIPTS = (
     (FIND_TENSORS := Name(_DDP, "_find_tensors")),
     (SYNC_MODULE_STATES := Name("torch.distributed.utils", "_sync_module_states")),
     (MODULE_APPLY := Name("torch.nn", "Module._apply")),
-    (UNSCALE_GRADIENTS := Name(_SCALER, "GradScaler._unscale_grads_")),
+    (UNSCALE_GRADIENTS := Name("torch.amp", "GradScaler._unscale_grads_")),
 )
 
 # Older releases lack these, and the features that need them.

@@ -18,16 +18,11 @@ Function = Callable[..., Any]
 Named = Mapping[str, object]
 
 _signature = functools.lru_cache(None)(inspect.signature)
-# Whether torch.compile is tracing. Its home differs between releases, and the oldest have none:
-# there `bool` stands in, which returns False.
-_public_is_compiling = getattr(getattr(torch, "compiler", None), "is_compiling", None)
-_older_is_compiling = getattr(getattr(torch, "_utils", None), "is_compiling", bool)
-is_compiling: Callable[[], bool] = _public_is_compiling or _older_is_compiling
 
 
 def untraced(function: Function) -> Function:
     """Returns a wrapper that torch.compile runs as plain Python, with all that it calls."""
-    disable: Callable[[Function], Function] = getattr(torch, "_disable_dynamo", lambda same: same)
+    disable: Callable[[Function], Function] = torch._disable_dynamo
     return disable(lambda *arguments: function(*arguments))  # `disable` takes no bound method
 
 

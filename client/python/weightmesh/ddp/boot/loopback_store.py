@@ -18,12 +18,11 @@ from types import ModuleType
 from typing import Any
 
 _LOOPBACK = "127.0.0.1"
-_TAKES_SOCKET_FROM = (2, 4)  # before this release not every kind of TCPStore accepts a socket
 
 
 def install(torch: ModuleType) -> None:
     rendezvous: Any = sys.modules.get("torch.distributed.rendezvous")
-    if rendezvous is None or tuple(map(int, torch.__version__.split(".")[:2])) < _TAKES_SOCKET_FROM:
+    if rendezvous is None:
         return
     create = rendezvous._create_c10d_store
 

@@ -17,11 +17,12 @@ import functools
 import threading
 
 import torch
+from torch.compiler import is_compiling
 from torch.nn import Module
 from torch.nn.parallel import DistributedDataParallel
 
 from ..base import internals
-from ..base.patching import Function, around, is_compiling, untraced
+from ..base.patching import Function, around, untraced
 from ..run.rank import Rank
 from ..script.access_patterns import Access
 from ..script.models import wrapped_modules

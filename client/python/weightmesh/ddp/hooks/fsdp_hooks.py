@@ -29,6 +29,7 @@ from typing import Any, Sequence
 
 import torch
 import torch.distributed as dist
+from torch.compiler import is_compiling
 from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.fsdp import FSDPModule
 from torch.distributed.tensor import DTensor
@@ -37,7 +38,7 @@ from torch.nn import Module
 from ..._model.sharded_module import sharded_parts
 from ..base import internals
 from ..base.errors import refuse
-from ..base.patching import Function, around, is_compiling, untraced
+from ..base.patching import Function, around, untraced
 from ..run import step_events
 from ..run.rank import Rank
 from ..script.access_patterns import Access

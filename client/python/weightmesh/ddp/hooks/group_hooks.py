@@ -24,13 +24,14 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
+from torch.compiler import is_compiling
 from torch.distributed import ProcessGroup
 
 from ..._ranks.process_group import add_gloo_group
 from ..base import internals
 from ..base.errors import refuse
 from ..base.imports import after_import
-from ..base.patching import Function, around, by_name, is_compiling, supported
+from ..base.patching import Function, around, by_name, supported
 from ..collectives import objects
 from ..run.rank import Rank
 from .group import BACKEND, FinishedWork, WorldGroup
@@ -74,9 +75,7 @@ def _show_backend(group: object, backend: str) -> None:
 
 def _backend_timeout_ms(given: datetime.timedelta | None, backend: str) -> int:
     """The timeout that PyTorch uses for this backend: the script's, or else the default."""
-    of_nccl = (
-        None if backend == "gloo" else getattr(dist.constants, "default_pg_nccl_timeout", None)
-    )
+    of_nccl = None if backend == "gloo" else dist.constants.default_pg_nccl_timeout
     return int(1e3 * (given or of_nccl or _DEFAULT_TIMEOUT).total_seconds())
 
 
@@ -173,8 +172,6 @@ def _hook_world(rank: Rank) -> None:
 def _options_for_few_channels() -> object:
     """NCCL's buffers take GPU memory for each channel, and a sync's broadcasts need few of them."""
     options = vars(dist)["ProcessGroupNCCL"].Options()
-    if not hasattr(options, "config"):  # before PyTorch 2.1
-        return None
     options.config.max_ctas = _SYNC_CHANNELS
     return options
 

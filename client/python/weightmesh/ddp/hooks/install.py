@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING
 
 import torch
 
+from ..._base.version import is_pytorch_too_old
 from ..base import internals
 from ..base.imports import after_import
 from ..base.patching import around
@@ -26,12 +27,11 @@ if TYPE_CHECKING:
     from torch.distributed.launcher.api import LaunchConfig
 
 _TORCHRUN = "torch.distributed.launcher.api"
-_RELEASE_MIN = 1, 13
 
 
 def install() -> None:
     """Installs the hooks, or exits with a message if they do not fit this release of PyTorch."""
-    if tuple(map(int, torch.__version__.split(".")[:2])) < _RELEASE_MIN:
+    if is_pytorch_too_old(torch.__version__):
         raise internals.unfit("it is too old")
     internals.check(internals.FOR_ALL_SCRIPTS)
     try:

@@ -145,7 +145,7 @@ def _hook_replicate(rank: Rank) -> None:
 
     @functools.lru_cache(None)
     def install_once() -> None:
-        internals.check(internals.FOR_REPLICATE, oldest="2.3")
+        internals.check(internals.FOR_REPLICATE)
         internals.REPLICATE_INIT.around(init)
         internals.DDP_PRE_FORWARD.around(pre_forward)
         internals.DDP_POST_FORWARD.around(post_forward)

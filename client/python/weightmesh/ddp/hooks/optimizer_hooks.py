@@ -11,15 +11,19 @@ on other threads, and during weightmesh's own work. `untraced` hides a function 
 
 from __future__ import annotations
 
-import importlib
 import math
 
 import torch
+from torch.compiler import is_compiling
 from torch.optim import Optimizer
+from torch.optim.optimizer import (
+    register_optimizer_step_post_hook,
+    register_optimizer_step_pre_hook,
+)
 
 from ..base import internals
 from ..base.errors import refuse
-from ..base.patching import Function, around, is_compiling, untraced
+from ..base.patching import Function, around, untraced
 from ..base.reports import OVERFLOW_CHECK
 from ..run import step_events
 from ..run.rank import Rank
@@ -33,7 +37,6 @@ def install(rank: Rank) -> None:
 
 
 def _hook_optimizers(rank: Rank) -> None:
-    module = importlib.import_module("torch.optim.optimizer")
     before_update = untraced(lambda optimizer: step_events.before_update(rank, optimizer))
     after_update = untraced(lambda optimizer: step_events.after_update(rank, optimizer))
 
@@ -46,25 +49,8 @@ def _hook_optimizers(rank: Rank) -> None:
         if not is_compiling() and optimizer not in rank.models.optimizer_shards:
             after_update(optimizer)
 
-    hooked: set[type] = set()
-
-    def hook_class(kind: type) -> None:
-        """Wraps `step` of one optimizer class, for PyTorch without global optimizer hooks."""
-        hooked.add(kind)
-
-        @around(kind, "step")
-        def step(
-            inner: Function, optimizer: Optimizer, /, *rest: object, **named: object
-        ) -> object:
-            before_step(optimizer)
-            loss = inner(optimizer, *rest, **named)
-            after_step(optimizer)
-            return loss
-
-    has_hooks = hasattr(module, "register_optimizer_step_post_hook")  # from 2.0 on
-    if has_hooks:
-        module.register_optimizer_step_pre_hook(before_step)
-        module.register_optimizer_step_post_hook(after_step)
+    register_optimizer_step_pre_hook(before_step)
+    register_optimizer_step_post_hook(after_step)
 
     @around(Optimizer, "__init__")
     def make(inner: Function, optimizer: Optimizer, /, *rest: object, **named: object) -> None:
@@ -78,12 +64,10 @@ def _hook_optimizers(rank: Rank) -> None:
             )
         inner(optimizer, *rest, **named)
         rank.models.add_optimizer(optimizer)
-        if not has_hooks and type(optimizer) not in hooked:
-            hook_class(type(optimizer))
 
 
 def _hook_grad_scaler(rank: Rank) -> None:
-    scaler_class = getattr(torch.amp, "GradScaler", None) or torch.cuda.amp.GradScaler
+    scaler_class = torch.amp.GradScaler
 
     @untraced
     def share_overflow(optimizer: Optimizer, flags: dict[torch.device, torch.Tensor]) -> None:

@@ -16,11 +16,12 @@ import sys
 from typing import Any
 
 import torch
+from torch.compiler import is_compiling
 from torch.nn import Parameter
 from torch.nn.utils import prune
 
 from ..base.call_site import is_hidden
-from ..base.patching import Function, around, is_compiling
+from ..base.patching import Function, around
 from ..run.rank import Rank
 from ..script.access_patterns import Access
 

@@ -13,8 +13,9 @@ import gc
 
 import torch
 
+from torch.compiler import is_compiling
 from ..base import internals
-from ..base.patching import Function, around, is_compiling
+from ..base.patching import Function, around
 from ..run.rank import Rank
 
 

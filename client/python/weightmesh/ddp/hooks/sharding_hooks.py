@@ -43,7 +43,7 @@ def install(rank: Rank) -> None:
 @functools.lru_cache(None)
 def _fsdp_hooks(rank: Rank) -> FsdpHooks:
     """Installs the hooks of FSDP2 at its first use. Scripts without it do not depend on them."""
-    internals.check(internals.FOR_FSDP, oldest="2.6")
+    internals.check(internals.FOR_FSDP)
     from .fsdp_hooks import FsdpHooks
 
     return FsdpHooks(rank)
