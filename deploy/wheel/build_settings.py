@@ -16,9 +16,10 @@ import platform
 import shlex
 import sys
 from pathlib import Path
-from typing import List, Mapping, Optional, Union
+from typing import Optional, Union
+from collections.abc import Mapping
 
-Given = Optional[Mapping[str, Union[str, List[str]]]]  # pip makes a list of a repeated setting
+Given = Optional[Mapping[str, Union[str, list[str]]]]  # pip makes a list of a repeated setting
 
 ELF_MACHINES = {"x86_64": 62, "aarch64": 183}  # the supported processors, with their e_machine
 _DEFINE = "cmake.define."

@@ -33,7 +33,8 @@ import tempfile
 import textwrap
 import zipfile
 from pathlib import Path
-from typing import Mapping, NamedTuple
+from typing import NamedTuple
+from collections.abc import Mapping
 
 import build_settings
 import conda_forge

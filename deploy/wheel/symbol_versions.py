@@ -13,7 +13,8 @@ formats below are the layouts of <elf.h> for 64 bits, little endian, in which "x
 from __future__ import annotations
 
 import struct
-from typing import Iterator, NamedTuple
+from typing import NamedTuple
+from collections.abc import Iterator
 
 _NEWEST_OF_MANYLINUX = {"GLIBCXX": (3, 4, 24), "CXXABI": (1, 3, 11)}  # of manylinux_2_28
 _SHT_GNU_VERNEED = 0x6FFFFFFE  # the type of the section with the needed versions

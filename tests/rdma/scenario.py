@@ -30,12 +30,12 @@ MIB = 1 << 20
 numbers = itertools.count(1)
 
 
-@functools.lru_cache(maxsize=None)
+@functools.cache
 def cache() -> Path:
     return Path(subprocess.check_output([HERE / "download.sh"], text=True).strip())
 
 
-@functools.lru_cache(maxsize=None)
+@functools.cache
 def booted() -> tuple[Cable, list[Machine]]:
     folder = Path(tempfile.mkdtemp(prefix="weightmesh-rdma-"))
     atexit.register(shutil.rmtree, folder)

@@ -15,7 +15,7 @@ import unittest
 _NOT_MET = 77
 
 
-@functools.lru_cache(maxsize=None)
+@functools.cache
 def _lack(need):
     script = pathlib.Path(__file__).with_name("machine.sh")
     environment = {**os.environ, "PYTHON": sys.executable}

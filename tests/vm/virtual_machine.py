@@ -13,7 +13,8 @@ import socket
 import subprocess
 import time
 from pathlib import Path
-from typing import Callable, Sequence
+from typing import Callable
+from collections.abc import Sequence
 
 HERE = Path(__file__).resolve().parent
 MODULES_FOR_ROOT = ("virtio_pci", "9pnet_virtio", "9p")

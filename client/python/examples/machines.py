@@ -21,7 +21,8 @@ import sys
 import tempfile
 import time
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Callable, Iterable
+from typing import TYPE_CHECKING, Any, Callable
+from collections.abc import Iterable
 
 CHECKOUT = Path(__file__).resolve().parents[3]
 BUILD = Path(os.environ.get("WEIGHTMESH_BUILD", CHECKOUT / "build/release")).resolve()

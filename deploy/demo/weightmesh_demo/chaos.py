@@ -20,7 +20,8 @@ on the screen, and `is_active` says that its daemon has reported since then that
 from __future__ import annotations
 
 import signal
-from typing import Any, Mapping
+from typing import Any
+from collections.abc import Mapping
 
 from . import watch
 from .chaos_plan import Fault, ChaosPlan, Presence

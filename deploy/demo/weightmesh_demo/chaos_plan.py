@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import enum
 import itertools
-from typing import Collection, Iterator, NamedTuple, Sequence
+from typing import NamedTuple
+from collections.abc import Collection, Iterator, Sequence
 
 MISSING_MAX = 3  # nodes that may be away, leaving or coming at the same time
 STAYING_MIN = 2  # nodes that must always take part

@@ -9,7 +9,8 @@ import os
 import signal
 import subprocess
 from pathlib import Path
-from typing import Any, Sequence
+from typing import Any
+from collections.abc import Sequence
 
 from weightmesh._base.children import ends_with_parent
 from weightmesh._base.messages import describe_end

@@ -12,7 +12,7 @@ import signal
 import sys
 import tempfile
 from pathlib import Path
-from typing import Sequence
+from collections.abc import Sequence
 
 from weightmesh._base.messages import say
 from weightmesh.launcher.host.signals import ENDING

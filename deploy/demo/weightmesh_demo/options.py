@@ -16,7 +16,8 @@ import contextlib
 import math
 import re
 from pathlib import Path
-from typing import Any, Callable, NamedTuple, NoReturn, Sequence
+from typing import Any, Callable, NamedTuple, NoReturn
+from collections.abc import Sequence
 
 PROGRAM = "weightmesh_demo"
 # The default least time of a round when transfers overlap with training. A step of this small

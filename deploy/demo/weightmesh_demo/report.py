@@ -18,11 +18,12 @@ from __future__ import annotations
 
 import shlex
 from collections import Counter
-from typing import Any, Dict, Iterable, Iterator, Sequence
+from typing import Any
+from collections.abc import Iterable, Iterator, Sequence
 
 from .options import Options
 
-Document = Dict[str, Any]
+Document = dict[str, Any]
 
 _SETTINGS = "nodes", "rounds", "segments", "workers", "peers", "schedule", "wire", "mode", "pace_ms"
 # The subcommands of weightmeshctl that the report suggests.

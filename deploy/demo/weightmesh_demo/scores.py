@@ -12,7 +12,8 @@ The last two are the *baselines*, which --no-baselines leaves out.
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Any, Sequence
+from typing import Any
+from collections.abc import Sequence
 
 from .options import Options
 from .trainer import Trainer, flags

@@ -11,7 +11,8 @@ is the replicas' mean squared distance from their average.
 from __future__ import annotations
 
 import os
-from typing import BinaryIO, Sequence
+from typing import BinaryIO
+from collections.abc import Sequence
 
 from .track import MeshTrack, ReplicaTrack
 

@@ -13,7 +13,8 @@ is a pull that went to another replica, because the first one could not serve it
 from __future__ import annotations
 
 from collections import Counter, deque
-from typing import Any, Mapping, Sequence
+from typing import Any
+from collections.abc import Mapping, Sequence
 
 _RATE_WINDOW_SECONDS = 1
 _SECONDS_FOR_ESTIMATE = 0.5  # the time left is estimated only after watching for so long

@@ -11,7 +11,8 @@ import json
 import re
 import time
 from http.client import HTTPConnection, HTTPException
-from typing import Any, Mapping, Sequence
+from typing import Any
+from collections.abc import Mapping, Sequence
 
 from .cluster import RUN_ID, Node
 

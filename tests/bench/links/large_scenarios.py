@@ -15,7 +15,7 @@ import statistics
 import sys
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Iterator, Mapping
+from collections.abc import Iterator, Mapping
 
 from job_scenarios import outputs_of
 from large_trainer import Workload

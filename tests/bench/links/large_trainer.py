@@ -22,7 +22,8 @@ import subprocess
 import sys
 import time
 from pathlib import Path
-from typing import TYPE_CHECKING, Iterator, Literal, NamedTuple
+from typing import TYPE_CHECKING, Literal, NamedTuple
+from collections.abc import Iterator
 
 import numpy
 from resident import daemon_of

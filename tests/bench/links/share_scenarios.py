@@ -15,7 +15,8 @@ import statistics
 import sys
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Callable, Sequence
+from typing import Callable
+from collections.abc import Sequence
 
 from job_scenarios import SiteMachines, all_reduce_seconds, outputs_of
 from machines import CHECKOUT, Machines, address

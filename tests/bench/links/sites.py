@@ -13,7 +13,8 @@ import functools
 import json
 import subprocess
 from pathlib import Path
-from typing import Any, Sequence
+from typing import Any
+from collections.abc import Sequence
 
 from machines import BUILD, Daemon, Machines, address, configure
 

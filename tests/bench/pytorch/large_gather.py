@@ -13,7 +13,7 @@ import os
 import re
 import time
 from pathlib import Path
-from typing import Iterator
+from collections.abc import Iterator
 
 import torch
 import torch.distributed as dist

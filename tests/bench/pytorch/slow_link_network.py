@@ -10,7 +10,7 @@ from __future__ import annotations
 import ctypes
 import os
 from pathlib import Path
-from typing import Sequence
+from collections.abc import Sequence
 
 from far_machines import DelayingMachines
 from job_scenarios import SiteMachines

@@ -9,11 +9,11 @@ from __future__ import annotations
 import fcntl
 import json
 from pathlib import Path
-from typing import Any, Dict
+from typing import Any
 
 from slow_link_task import Task, Workload
 
-Run = Dict[str, Any]
+Run = dict[str, Any]
 
 _RUNS = Path(__file__).resolve().with_name("slow_link.jsonl")
 # Titles, and Okabe and Ito's colours, which colour-blind readers can tell apart.

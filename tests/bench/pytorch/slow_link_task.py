@@ -12,7 +12,7 @@ import sysconfig
 import time
 from dataclasses import dataclass
 from pathlib import Path
-from typing import List, Sequence, Tuple
+from collections.abc import Sequence
 
 import torch
 from torch import nn
@@ -25,7 +25,7 @@ _TEST_LETTERS = 20_000
 _CURVE_LETTERS = 5_000
 _CURVE_POINTS = 20
 
-Snapshots = List[Tuple[float, torch.Tensor]]  # seconds, and all weights
+Snapshots = list[tuple[float, torch.Tensor]]  # seconds, and all weights
 
 
 @dataclass(frozen=True)

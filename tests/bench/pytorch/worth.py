@@ -18,7 +18,7 @@ import subprocess
 import sys
 import tempfile
 from pathlib import Path
-from typing import Iterable
+from collections.abc import Iterable
 
 HERE = Path(__file__).resolve().parent
 CHECKOUT = HERE.parents[2]

@@ -7,7 +7,7 @@ import pathlib
 import random
 import re
 import sysconfig
-from typing import Callable, NamedTuple, Tuple, Union
+from typing import Callable, NamedTuple, Union
 
 import char_gpt
 import torch
@@ -23,7 +23,7 @@ DISTILGPT2 = "distilbert/distilgpt2"
 MINILM = "sentence-transformers/all-MiniLM-L6-v2"
 PACKAGES = "asyncio", "email", "http", "importlib", "logging", "multiprocessing", "unittest", "xml"
 
-Rows = Tuple[Tensor, Tensor]  # inputs and their labels
+Rows = tuple[Tensor, Tensor]  # inputs and their labels
 Data = Union[Tensor, Rows]
 
 

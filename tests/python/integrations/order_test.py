@@ -11,7 +11,8 @@ import itertools
 import logging
 import pickle
 import unittest
-from typing import Any, Callable, Iterator
+from typing import Any, Callable
+from collections.abc import Iterator
 
 import meshes  # noqa: F401
 import torch

@@ -20,7 +20,8 @@ import os
 import signal
 import time
 from pathlib import Path
-from typing import Callable, Collection, Iterator
+from typing import Callable
+from collections.abc import Collection, Iterator
 
 GRACE_SECONDS = 5  # from SIGTERM to SIGKILL, for a process with nothing to save
 # A trainer keeps a memfd of this name open while SIGTERM would make it write a checkpoint.

@@ -7,7 +7,7 @@ URLs, and end up in bug reports. So they pass their text through this module fir
 from __future__ import annotations
 
 import re
-from typing import Sequence
+from collections.abc import Sequence
 
 # "USER:PASSWORD@" or "USER@" after "://". A password may contain "/" and "@". Without one, the
 # match ends before the first "/", because an object's name may contain an "@", too.

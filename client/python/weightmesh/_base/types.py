@@ -5,7 +5,8 @@ PyTorch and NumPy are both optional, so only a type checker imports them here.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Hashable, Mapping, Protocol, Union
+from typing import TYPE_CHECKING, Any, Protocol, Union
+from collections.abc import Hashable, Mapping
 
 if TYPE_CHECKING:
     import torch

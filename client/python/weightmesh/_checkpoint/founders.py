@@ -22,7 +22,8 @@ founders must enter the run once more.
 from __future__ import annotations
 
 import time
-from typing import Any, Callable, NamedTuple, Sequence
+from typing import Any, Callable, NamedTuple
+from collections.abc import Sequence
 
 from .._base.job import number_of
 from .._native.resume import Choice, Holder, Holding, Verdict, choose_start, count_steps

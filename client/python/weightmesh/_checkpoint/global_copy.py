@@ -11,7 +11,8 @@ A *replica* is one of the copies of a model that train together in a *run*, usua
 from __future__ import annotations
 
 import math
-from typing import TYPE_CHECKING, Any, Callable, Hashable, Iterable
+from typing import TYPE_CHECKING, Any, Callable
+from collections.abc import Hashable, Iterable
 
 from .._base.types import Array
 from .._model.weights import Stretch

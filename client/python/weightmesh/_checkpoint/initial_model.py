@@ -15,7 +15,8 @@ from __future__ import annotations
 
 import logging
 import weakref
-from typing import TYPE_CHECKING, Any, Callable, Iterator, Mapping
+from typing import TYPE_CHECKING, Any, Callable
+from collections.abc import Iterator, Mapping
 
 from .._model.entries import added_names, buffers_of, members, memory_of
 from .._model.protocol import ModelWeights

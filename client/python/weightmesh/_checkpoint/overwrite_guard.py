@@ -18,7 +18,8 @@ import itertools
 import logging
 import os
 from pathlib import Path
-from typing import Any, Callable, Iterator, cast
+from typing import Any, Callable, cast
+from collections.abc import Iterator
 
 from .._base.model_version import VersionTracker
 from .._base.trainer_events import publish_moved_checkpoint

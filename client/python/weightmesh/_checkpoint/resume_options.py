@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import logging
 import os
-from typing import NamedTuple, Sequence
+from typing import NamedTuple
+from collections.abc import Sequence
 
 from .._base.job import START_OVER_VARIABLE
 from .._storage.locations import Location, LocationLike

@@ -8,7 +8,7 @@ without a checkpoint uses this base class, whose hooks do nothing.
 from __future__ import annotations
 
 import contextlib
-from typing import ContextManager, Iterator
+from collections.abc import Iterator
 
 from .._storage.locations import LocationLike
 
@@ -18,7 +18,7 @@ class CheckpointHooks:
 
     saves = False  # whether `at_end` averages and saves the model
 
-    def busy(self) -> ContextManager[None]:
+    def busy(self) -> contextlib.AbstractContextManager[None]:
         """Surrounds each loop and each call of the Mesh. Signals are deferred within it."""
         return contextlib.nullcontext()
 

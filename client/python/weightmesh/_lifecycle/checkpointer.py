@@ -28,7 +28,8 @@ import signal
 import sys
 import threading
 import weakref
-from typing import Callable, Iterator
+from typing import Callable
+from collections.abc import Iterator
 
 from .._base.model_version import ModelVersion
 from .._checkpoint.options import CheckpointOptions

@@ -16,7 +16,7 @@ import signal
 import threading
 import time
 from types import FrameType
-from typing import Iterator
+from collections.abc import Iterator
 
 _log = logging.getLogger("weightmesh")
 

@@ -27,7 +27,8 @@ import signal
 import sys
 import threading
 from types import FrameType
-from typing import Callable, NoReturn, Optional, Protocol, Sequence, Union
+from typing import Callable, NoReturn, Optional, Protocol, Union
+from collections.abc import Sequence
 
 # CHECKPOINT_MARK is the name of a memory file, which the launcher looks for in /proc.
 from .._base.children import CHECKPOINT_MARK

@@ -20,7 +20,8 @@ from __future__ import annotations
 import contextlib
 import logging
 from time import monotonic
-from typing import TYPE_CHECKING, Generator, Iterator
+from typing import TYPE_CHECKING
+from collections.abc import Generator, Iterator
 
 from .._base.types import Array
 from .._checkpoint.saver import LoopEnd

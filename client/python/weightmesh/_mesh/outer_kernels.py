@@ -18,7 +18,8 @@ import importlib
 import math
 import weakref
 from ctypes import c_char_p, c_double, c_uint64, c_void_p
-from typing import Any, Iterator, Mapping, Sequence, Tuple
+from typing import Any
+from collections.abc import Iterator, Mapping, Sequence
 
 from .._model.pieces import batches
 from .._native import library as _library
@@ -27,7 +28,7 @@ from .._values.values import address_of, is_tensor
 _SAMPLES_MAX = 512  # the most positions that weightmesh_outer_places returns
 _FLOAT_BYTES = 4  # all tensors are float32
 
-Label = Tuple[str, bool]  # a tensor's name, and whether it is untrained
+Label = tuple[str, bool]  # a tensor's name, and whether it is untrained
 
 
 class TensorSummary(_library.Sized):

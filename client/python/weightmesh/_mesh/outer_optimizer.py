@@ -10,7 +10,8 @@ import logging
 import math
 import operator
 import sys
-from typing import Any, Sequence
+from typing import Any
+from collections.abc import Sequence
 
 from .._base.types import Array
 from .._model.pieces import Piece, batches, flat

@@ -15,7 +15,7 @@ memory order, and `views_of` returns the views that cover a range of such elemen
 from __future__ import annotations
 
 import contextlib
-from typing import Dict, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 
 import torch
 
@@ -25,7 +25,7 @@ from .pieces import Piece, batches, flat
 _HALVES = torch.bfloat16, torch.float16
 _CACHED_ELEMENTS = 1 << 16  # a CPU core keeps the temporaries of this many in its cache
 
-_Links = Dict[int, torch.Tensor]  # by tensor index: a view in its copy's memory order
+_Links = dict[int, torch.Tensor]  # by tensor index: a view in its copy's memory order
 _Views = Sequence[torch.Tensor]
 
 
@@ -46,7 +46,7 @@ def check_types(name: str, tensor: torch.Tensor, master: torch.Tensor | None) ->
         )
 
 
-class Copies(Dict[int, torch.Tensor]):
+class Copies(dict[int, torch.Tensor]):
     """Maps a tensor's index to its float32 copy on `device`, where the library works.
 
     All writes go through `.data`, so they do not change a tensor's autograd version; ModuleWeights

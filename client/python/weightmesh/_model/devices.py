@@ -10,7 +10,7 @@ from __future__ import annotations
 import ctypes
 import functools
 import os
-from typing import Iterable
+from collections.abc import Iterable
 
 import torch
 
@@ -43,7 +43,7 @@ def wait_for(devices: Iterable[torch.device]) -> None:
             backend.current_stream(device).synchronize()
 
 
-@functools.lru_cache(maxsize=None)
+@functools.cache
 def _find_obstacle(device: torch.device) -> str:
     """Returns why the library's kernels cannot run on this GPU; empty if they can.
 

@@ -13,7 +13,8 @@ from __future__ import annotations
 
 import collections
 import copy
-from typing import Any, Iterator, Mapping
+from typing import Any
+from collections.abc import Iterator, Mapping
 
 import torch
 

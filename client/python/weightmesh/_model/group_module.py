@@ -9,7 +9,8 @@ The base class presents a module's tensors to the C library, and calls `store` a
 
 from __future__ import annotations
 
-from typing import Any, Callable, Sequence
+from typing import Any, Callable
+from collections.abc import Sequence
 
 import torch
 

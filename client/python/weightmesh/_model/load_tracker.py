@@ -10,7 +10,8 @@ from __future__ import annotations
 
 import functools
 from collections import OrderedDict, deque
-from typing import TYPE_CHECKING, Any, Sequence
+from typing import TYPE_CHECKING, Any
+from collections.abc import Sequence
 
 import torch
 

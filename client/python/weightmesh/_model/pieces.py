@@ -7,9 +7,10 @@ functions take both NumPy arrays and PyTorch tensors.
 
 from __future__ import annotations
 
-from typing import Any, Iterable, Iterator, Tuple
+from typing import Any
+from collections.abc import Iterable, Iterator
 
-Piece = Tuple[int, int, int]  # a tensor's index, and a range of its elements in memory order
+Piece = tuple[int, int, int]  # a tensor's index, and a range of its elements in memory order
 
 # A GPU needs about as long for an operator on this many elements as Python needs to launch it.
 # Smaller batches would leave it idle, and larger ones would need more temporary memory.

@@ -7,7 +7,8 @@ protocol: for NumPy arrays, for a PyTorch module, for a DDP group and for the sh
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, ContextManager, Protocol
+import contextlib
+from typing import TYPE_CHECKING, Any, Protocol
 
 if TYPE_CHECKING:
     from .._ranks.ranks import Ranks
@@ -30,7 +31,7 @@ class ModelWeights(Protocol):
     def equalize(self, has_resumed: bool) -> None:
         """Gives all `holders` the whole model of the first one."""
 
-    def masters_follow(self) -> ContextManager[None]:
+    def masters_follow(self) -> contextlib.AbstractContextManager[None]:
         """Surrounds code that sets parameters, so that their float32 master weights follow."""
 
     def take_loads(self) -> object:

@@ -8,7 +8,8 @@ arrays are arrays. Either library may be missing.
 from __future__ import annotations
 
 import itertools
-from typing import Any, Container, Hashable, Sequence
+from typing import Any
+from collections.abc import Container, Hashable, Sequence
 
 from .._base.types import Array
 

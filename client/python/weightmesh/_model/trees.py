@@ -6,7 +6,8 @@ which replicas and checkpoints identify it.
 
 from __future__ import annotations
 
-from typing import Any, Mapping
+from typing import Any
+from collections.abc import Mapping
 
 CONTAINERS = (Mapping, list, tuple)
 

@@ -21,7 +21,8 @@ from __future__ import annotations
 
 import collections
 import math
-from typing import Iterable, NamedTuple, Protocol, Sequence
+from typing import NamedTuple, Protocol
+from collections.abc import Iterable, Sequence
 
 import torch
 

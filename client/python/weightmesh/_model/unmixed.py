@@ -18,7 +18,8 @@ import bisect
 import fnmatch
 import itertools
 import logging
-from typing import Any, Callable, Container, Iterable, Mapping, Sequence
+from typing import Any, Callable
+from collections.abc import Container, Iterable, Mapping, Sequence
 
 import torch
 

@@ -12,7 +12,8 @@ from __future__ import annotations
 
 import logging
 import weakref
-from typing import Any, Iterable, Mapping
+from typing import Any
+from collections.abc import Iterable, Mapping
 
 import torch
 

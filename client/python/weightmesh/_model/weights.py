@@ -22,7 +22,7 @@ import contextlib
 import ctypes
 import itertools
 import math
-from typing import Any, Callable, Collection, ContextManager, Mapping, NamedTuple, Sequence
+from typing import Any, Callable, Collection, Mapping, NamedTuple, Sequence
 
 from .._native import library as _library
 from .._ranks.ranks import Ranks
@@ -302,7 +302,7 @@ class Weights:
     def equalize(self, has_resumed: bool) -> None:
         """Gives all `holders` the whole model of the first one."""
 
-    def masters_follow(self) -> ContextManager[None]:
+    def masters_follow(self) -> contextlib.AbstractContextManager[None]:
         """Surrounds code that sets parameters or loads an optimizer's state.
 
         Afterwards the optimizer's float32 copies, which may be older, take the parameters' values.

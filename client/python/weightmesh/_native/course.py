@@ -29,7 +29,8 @@ import logging
 import math
 from ctypes import c_double, c_uint64, c_void_p
 from time import monotonic
-from typing import Any, Callable, Dict, Iterable, Iterator
+from typing import Any, Callable
+from collections.abc import Iterable, Iterator
 
 from . import library as _library
 
@@ -50,7 +51,7 @@ _ON_STAGE = ctypes.CFUNCTYPE(ctypes.c_int, ctypes.c_int, ctypes.py_object)
 _MARKS = c_uint64 * _library.MARKS
 
 # A *record* is the saved state of a course. This is its JSON, for checkpoints and for joiners.
-Saved = Dict[str, Any]
+Saved = dict[str, Any]
 
 
 class Mark(enum.IntEnum):

@@ -11,7 +11,8 @@ import ctypes
 import functools
 import weakref
 from ctypes import POINTER, c_bool, c_char_p, c_double, c_size_t, c_uint64, c_void_p
-from typing import Any, Iterable, NamedTuple, Sequence
+from typing import Any, NamedTuple
+from collections.abc import Iterable, Sequence
 
 from .library import library
 
@@ -64,7 +65,7 @@ _FUNCTIONS: dict[str, tuple[Any, list[Any]]] = {
 }
 
 
-@functools.lru_cache(maxsize=None)
+@functools.cache
 def _function(name: str) -> Any:
     function = getattr(library(), f"weightmesh_dealer_{name}")
     function.restype, function.argtypes = _FUNCTIONS[name]

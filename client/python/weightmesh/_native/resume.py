@@ -11,7 +11,8 @@ from __future__ import annotations
 
 import ctypes
 import enum
-from typing import NamedTuple, Sequence
+from typing import NamedTuple
+from collections.abc import Sequence
 
 from .library import OK, Sized, fields, library
 

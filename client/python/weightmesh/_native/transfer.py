@@ -14,7 +14,8 @@ that differs, writes the wanted ones, and finally calls `end`.
 from __future__ import annotations
 
 import ctypes
-from typing import Any, Callable, Iterator, Sequence
+from typing import Any, Callable
+from collections.abc import Iterator, Sequence
 
 from . import library as _library
 

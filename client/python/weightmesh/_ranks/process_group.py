@@ -24,7 +24,8 @@ import secrets
 import threading
 import time
 import weakref
-from typing import Any, Callable, Iterator, Sequence
+from typing import Any, Callable
+from collections.abc import Iterator, Sequence
 
 import torch
 import torch.distributed as dist

@@ -11,7 +11,7 @@ same step, or some would wait in a collective for the others. The methods on sto
 from __future__ import annotations
 
 import contextlib
-from typing import Callable, ContextManager, TypeVar
+from typing import Callable, TypeVar
 
 T = TypeVar("T")
 
@@ -46,6 +46,6 @@ class Ranks:
         """Whether all ranks have newly called request_stop in this step. Sets `knows_of_stop`."""
         return False
 
-    def only_first_logs(self) -> ContextManager[None]:
+    def only_first_logs(self) -> contextlib.AbstractContextManager[None]:
         """Mutes the logger on all ranks but 0, for code that would log the same on each."""
         return contextlib.nullcontext()

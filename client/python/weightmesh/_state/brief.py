@@ -15,7 +15,8 @@ from which the joiner rebuilds them. *Synced weights* are those that the joiner 
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Callable, Container, Hashable, Iterator
+from typing import TYPE_CHECKING, Any, Callable
+from collections.abc import Container, Hashable, Iterator
 
 import torch
 

@@ -23,7 +23,8 @@ import logging
 import re
 import reprlib
 import weakref
-from typing import Mapping, Protocol
+from typing import Protocol
+from collections.abc import Mapping
 
 from .._base.types import StateKey, Stateful
 from .._ranks.ranks import Ranks

@@ -26,7 +26,8 @@ from __future__ import annotations
 
 import logging
 import warnings
-from typing import Any, Collection, Mapping, NamedTuple
+from typing import Any, NamedTuple
+from collections.abc import Collection, Mapping
 
 from .._base.types import StateKey
 from .schedules import Schedule, copy_containers, get_rates, set_rates, unwrap

@@ -11,7 +11,8 @@ values are what its schedulers make of those by the checkpoint's step.
 
 from __future__ import annotations
 
-from typing import Any, Iterator, Mapping
+from typing import Any
+from collections.abc import Iterator, Mapping
 
 from .._base.types import StateKey
 from .hyperparameters import Hyperparameters, is_close, step_count

@@ -19,7 +19,8 @@ from __future__ import annotations
 import collections
 import contextlib
 import sys
-from typing import TYPE_CHECKING, Any, Iterator, Mapping
+from typing import TYPE_CHECKING, Any
+from collections.abc import Iterator, Mapping
 
 from .._values.encoding import is_plain_tensor
 from .._values.values import is_array, is_tensor, local_part, tensors_in

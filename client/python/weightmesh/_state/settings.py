@@ -14,7 +14,8 @@ from __future__ import annotations
 
 import logging
 import weakref
-from typing import TYPE_CHECKING, Any, Mapping, TypedDict
+from typing import TYPE_CHECKING, Any, TypedDict
+from collections.abc import Mapping
 
 from .._base.types import StateKey
 from .._values.values import tensors_in

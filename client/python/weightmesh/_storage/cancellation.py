@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import contextlib
 import threading
-from typing import Callable, Iterator
+from typing import Callable
+from collections.abc import Iterator
 
 
 class Cancelled(Exception):

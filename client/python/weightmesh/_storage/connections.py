@@ -64,7 +64,7 @@ def _connect(url: str, is_abortable: bool, process: int) -> tuple[Any, str]:
     return system, path
 
 
-@functools.lru_cache(maxsize=None)
+@functools.cache
 def _own_loop(_url: str, _process: int) -> AbstractEventLoop:
     """Starts a private event loop. fsspec's shared loop may also be loading the training data."""
     import asyncio

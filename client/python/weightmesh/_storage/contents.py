@@ -15,7 +15,8 @@ A save calls `to_store`. A load calls `check`, and then `load`.
 
 from __future__ import annotations
 
-from typing import Any, Mapping
+from typing import Any
+from collections.abc import Mapping
 
 import torch
 

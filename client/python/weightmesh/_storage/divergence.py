@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import contextlib
 import math
-from typing import TYPE_CHECKING, Any, Container, Mapping
+from typing import TYPE_CHECKING, Any
+from collections.abc import Container, Mapping
 
 from .._values.objects import Split
 from .._values.values import is_array, is_tensor, local_part, tensors_in

@@ -16,7 +16,7 @@ import shutil
 import time
 import zlib
 from pathlib import Path
-from typing import Callable, ContextManager
+from typing import Callable
 
 from .._base.folder import FolderLock, is_locked, lock, lock_domain
 from .._base.permissions import Permissions, create_file
@@ -193,7 +193,7 @@ def _is_abandoned(draft: Path, is_local: bool) -> bool:
     return time.time() - max(file.stat().st_mtime for file in files) > _DRAFT_IDLE_SECONDS_MAX
 
 
-def writer_lock(path: Path) -> ContextManager[None]:
+def writer_lock(path: Path) -> contextlib.AbstractContextManager[None]:
     """The lock that keeps the other writers of `path` out."""
     return FolderLock(path.parent, f"{path.name}.turn").held(_LOCK_WAIT_SECONDS_MAX)
 

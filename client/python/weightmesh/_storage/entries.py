@@ -17,7 +17,8 @@ import contextlib
 import json
 import os
 import time
-from typing import Any, Callable, Container, Iterator, Mapping, NamedTuple
+from typing import Any, Callable, NamedTuple
+from collections.abc import Container, Iterator, Mapping
 
 from .._base.job import Job
 from .._base.model_version import ModelVersion

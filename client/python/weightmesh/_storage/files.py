@@ -28,7 +28,8 @@ import os
 import stat
 import types
 import zipfile
-from typing import IO, Any, Container, Mapping, cast
+from typing import IO, Any, cast
+from collections.abc import Container, Mapping
 
 from .._base.model_version import ModelVersion
 from .._values.encoding import decode, to_outline

@@ -52,7 +52,8 @@ They are stored in one of three ways:
 from __future__ import annotations
 
 import contextlib
-from typing import Any, Callable, Iterator, Mapping
+from typing import Any, Callable
+from collections.abc import Iterator, Mapping
 
 from .._base.model_version import ModelVersion
 from .._base.types import Model

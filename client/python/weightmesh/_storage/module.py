@@ -19,7 +19,8 @@ import io
 import pickle
 import threading
 import zipfile
-from typing import IO, Any, Hashable, Mapping
+from typing import IO, Any
+from collections.abc import Hashable, Mapping
 
 import torch
 

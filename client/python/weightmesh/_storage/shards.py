@@ -23,7 +23,8 @@ import os
 import pickle
 import zlib
 from pathlib import Path
-from typing import Any, Iterator, cast
+from typing import Any, cast
+from collections.abc import Iterator
 
 import torch
 from torch.distributed import tensor as dtensor

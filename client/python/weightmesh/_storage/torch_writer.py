@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import contextlib
 import threading
-from typing import IO, Callable, Iterator, cast
+from typing import IO, Callable, cast
+from collections.abc import Iterator
 
 import torch
 

@@ -17,7 +17,8 @@ import os
 import re
 import tempfile
 import urllib.parse
-from typing import IO, Any, Callable, Iterator, TypeVar, cast
+from typing import IO, Any, Callable, TypeVar, cast
+from collections.abc import Iterator
 
 from . import connections
 

@@ -11,7 +11,8 @@ Checkpoints use this encoding, so a type's name must never change its meaning.
 from __future__ import annotations
 
 import itertools
-from typing import TYPE_CHECKING, Any, Callable, Mapping
+from typing import TYPE_CHECKING, Any, Callable
+from collections.abc import Mapping
 
 from .._base.types import Array
 from .._native import library as _library

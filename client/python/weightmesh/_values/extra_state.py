@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import collections
 import logging
-from typing import Mapping, MutableMapping
+from collections.abc import Mapping, MutableMapping
 
 _log = logging.getLogger("weightmesh")
 

@@ -31,7 +31,8 @@ import enum
 import functools
 import inspect
 import sys
-from typing import Any, Hashable, Iterable, Mapping
+from typing import Any
+from collections.abc import Hashable, Iterable, Mapping
 
 from .values import is_array, is_tensor
 

@@ -22,7 +22,8 @@ import math
 import mmap
 import struct
 import zlib
-from typing import TYPE_CHECKING, Any, Container, Iterator, Mapping, Sequence
+from typing import TYPE_CHECKING, Any
+from collections.abc import Container, Iterator, Mapping, Sequence
 
 from .._base.types import Array
 from .._native.transfer import Parts, Pieces

@@ -24,7 +24,8 @@ import copy
 import itertools
 import pathlib
 import sys
-from typing import TYPE_CHECKING, Any, Callable, Hashable, Iterable, Iterator, Mapping
+from typing import TYPE_CHECKING, Any, Callable
+from collections.abc import Hashable, Iterable, Iterator, Mapping
 
 from .._base.types import Array
 

@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import json
 import subprocess
-from typing import Mapping, NamedTuple
+from typing import NamedTuple
+from collections.abc import Mapping
 
 from ..launcher.node.ctl import DaemonClient
 

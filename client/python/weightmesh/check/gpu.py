@@ -19,7 +19,8 @@ import ctypes
 import functools
 import importlib.util
 import time
-from typing import TYPE_CHECKING, Iterator, Mapping
+from typing import TYPE_CHECKING
+from collections.abc import Iterator, Mapping
 
 from . import groups
 from .context import Context

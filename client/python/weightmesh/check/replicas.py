@@ -12,7 +12,8 @@ from __future__ import annotations
 import importlib.util
 import queue
 import threading
-from typing import TYPE_CHECKING, Any, Callable, Sequence, TypeVar
+from typing import TYPE_CHECKING, Any, Callable, TypeVar
+from collections.abc import Sequence
 
 from .._mesh.mesh import Mesh
 from .results import NotTested

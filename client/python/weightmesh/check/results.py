@@ -10,7 +10,8 @@ from __future__ import annotations
 import json
 import textwrap
 from pathlib import Path
-from typing import Callable, Mapping, NamedTuple, Sequence
+from typing import Callable, NamedTuple
+from collections.abc import Mapping, Sequence
 
 OK, FAILED, NOT_TESTED = "ok", "FAILED", "not tested"
 RUNNING = "running"  # The detail says what the check is doing. The report never shows this outcome.

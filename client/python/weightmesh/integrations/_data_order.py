@@ -14,7 +14,8 @@ from __future__ import annotations
 
 import logging
 import random
-from typing import Any, Iterator
+from typing import Any
+from collections.abc import Iterator
 
 import torch
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, IterDataPipe

@@ -24,7 +24,8 @@ import logging
 import os
 import urllib.parse
 import zlib
-from typing import Any, Callable, Dict, Iterable, Iterator, Mapping, NamedTuple, cast
+from typing import Any, Callable, NamedTuple, cast
+from collections.abc import Iterable, Iterator, Mapping
 
 import torch
 
@@ -45,7 +46,7 @@ _LABEL_LENGTH_MAX = 80  # of a run's name within a folder's name
 NO_STOP = 2**62  # a step that no run reaches
 BEST_NAME = "best-of-run"  # the file name for a best model that came from another replica
 
-Record = Dict[str, Any]  # what the callbacks add to a framework's checkpoint; it is JSON
+Record = dict[str, Any]  # what the callbacks add to a framework's checkpoint; it is JSON
 
 
 class Settings(NamedTuple):

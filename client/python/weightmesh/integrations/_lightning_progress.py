@@ -7,7 +7,8 @@ hooks and schedulers of the skipped epochs. A Position has its step, epoch and b
 
 from __future__ import annotations
 
-from typing import Any, Mapping
+from typing import Any
+from collections.abc import Mapping
 
 from . import _lightning_position as positions
 from ._framework_replica import NO_STOP

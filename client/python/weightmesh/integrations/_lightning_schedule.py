@@ -10,7 +10,8 @@ recognize them. Lightning has no method for this, so the functions here repeat i
 from __future__ import annotations
 
 import math
-from typing import TYPE_CHECKING, Any, Iterable
+from typing import TYPE_CHECKING, Any
+from collections.abc import Iterable
 
 from ._framework_replica import NO_STOP, next_multiple
 from ._lightning_position import Position

@@ -24,7 +24,8 @@ import logging
 import os
 import secrets
 from pathlib import Path
-from typing import Any, Iterable, Sequence
+from typing import Any
+from collections.abc import Iterable, Sequence
 
 import torch
 

@@ -14,7 +14,8 @@ import contextlib
 import os
 import shutil
 import sys
-from typing import Any, Callable, Iterator
+from typing import Any, Callable
+from collections.abc import Iterator
 
 from .._ranks.ranks import Ranks
 from ._lightning_permissions import keeping_permissions

@@ -16,7 +16,7 @@ import logging
 import os
 import secrets
 from pathlib import Path
-from typing import Any, Callable, ContextManager, Dict
+from typing import Any, Callable
 
 from .._base.folder import FolderLock, read_json, write_json
 from .._base.model_version import ModelVersion
@@ -25,7 +25,7 @@ from .._ranks.ranks import Ranks
 _log = logging.getLogger("weightmesh")
 
 # A framework's bookkeeping about its files, such as which is the best. It is stored as JSON.
-Notes = Dict[str, Any]
+Notes = dict[str, Any]
 _RUN_ID, _SHARED_STEP = 0, 1  # indices into a ModelVersion, which JSON stores as a list
 
 
@@ -51,7 +51,7 @@ class SharedFolder:
             kind: old for kind, old in self._known.items() if old["version"][_SHARED_STEP] > step
         }
 
-    def held(self) -> ContextManager[None]:
+    def held(self) -> contextlib.AbstractContextManager[None]:
         """Keeps other replicas from saving during the block."""
         return self._lock.held() if self._is_first else contextlib.nullcontext()
 

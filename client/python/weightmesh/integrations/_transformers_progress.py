@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import enum
 import math
-from typing import Sized
+from collections.abc import Sized
 
 from transformers import DefaultFlowCallback, Trainer, TrainerControl
 

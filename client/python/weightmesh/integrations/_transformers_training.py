@@ -16,7 +16,8 @@ the run of a loaded checkpoint whose weights our run has replaced.
 from __future__ import annotations
 
 import os
-from typing import Any, NoReturn, Sized
+from typing import Any, NoReturn
+from collections.abc import Sized
 
 import torch
 import transformers

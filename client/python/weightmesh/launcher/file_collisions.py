@@ -12,7 +12,7 @@ import ast
 import re
 import warnings
 from pathlib import Path
-from typing import Iterator, Sequence
+from collections.abc import Iterator, Sequence
 
 # Modules that write files only through names that _MAY_WRITE matches. Any other module may write
 # files where the script's text does not show it.

@@ -14,7 +14,8 @@ import contextlib
 import os
 import shlex
 from pathlib import Path
-from typing import Mapping, NamedTuple, Sequence
+from typing import NamedTuple
+from collections.abc import Mapping, Sequence
 
 from .._base.messages import is_terminal
 from .arguments import job_token

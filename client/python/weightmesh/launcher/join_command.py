@@ -7,7 +7,7 @@ adds the token.
 
 from __future__ import annotations
 
-from typing import Mapping, Sequence
+from collections.abc import Mapping, Sequence
 
 from .._base import regime
 from .._base.secrets import without_command_secrets

@@ -25,7 +25,8 @@ import os
 import tempfile
 import time
 from pathlib import Path
-from typing import NamedTuple, Sequence
+from typing import NamedTuple
+from collections.abc import Sequence
 
 from .._base.messages import Stop
 from .arguments.job_token import Token

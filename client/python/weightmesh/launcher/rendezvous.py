@@ -16,7 +16,7 @@ to our daemon, whose flag "has_met" says that another daemon of the job has answ
 from __future__ import annotations
 
 import time
-from typing import Sequence
+from collections.abc import Sequence
 
 from .._base.messages import JOB_IS_OVER, Stop, say
 from .ended_job import EndMarker

@@ -18,7 +18,7 @@ import re
 import sys
 import time
 from pathlib import Path
-from typing import Iterator
+from collections.abc import Iterator
 
 from .._base import regime
 from .host.addresses import CONTROL_PORT, Address, parse_address

@@ -8,7 +8,8 @@ classes, it keeps pulling in its own direction, and the variance is five to twen
 
 from __future__ import annotations
 
-from typing import Any, Container, Mapping, NamedTuple
+from typing import Any, NamedTuple
+from collections.abc import Container, Mapping
 
 import torch
 

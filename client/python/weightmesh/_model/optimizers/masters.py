@@ -8,7 +8,8 @@ recognized as such a master if it keeps rounding to its parameter while the para
 from __future__ import annotations
 
 import weakref
-from typing import Callable, Hashable
+from typing import Callable
+from collections.abc import Hashable
 
 import torch
 

@@ -16,7 +16,8 @@ A *replica* is one of the copies of a model that train together in a *run*, usua
 from __future__ import annotations
 
 import logging
-from typing import Container, Iterator, NamedTuple
+from typing import NamedTuple
+from collections.abc import Container, Iterator
 
 import torch
 

@@ -17,7 +17,8 @@ import functools
 import importlib
 import logging
 import weakref
-from typing import Any, Callable, Iterable
+from typing import Any, Callable
+from collections.abc import Iterable
 
 import torch
 from torch.compiler import is_compiling
@@ -72,7 +73,7 @@ class OutputMoments:
 _owners: weakref.WeakValueDictionary[int, OutputMoments] = weakref.WeakValueDictionary()
 
 
-@functools.lru_cache(maxsize=None)
+@functools.cache
 def _wrap_adam() -> None:
     """Runs once. AdamW calls the same function."""
     module: Any = importlib.import_module("torch.optim.adam")

@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import itertools
 import secrets
-from typing import Any, Callable, Dict
+from typing import Any, Callable
 
 import torch
 
@@ -28,7 +28,7 @@ from .shadows import Shadow, Shadows
 
 # A collective call: broadcast(priority, values). It returns the values of the replica with the
 # highest priority, but only those that may differ from ours.
-_Broadcast = Callable[[int, Dict[str, Any]], Dict[str, Any]]
+_Broadcast = Callable[[int, dict[str, Any]], dict[str, Any]]
 
 _CODE_MAX = 127  # the largest int8
 _SENDER = ".sender"  # the key that identifies the sender; no shadow has this name

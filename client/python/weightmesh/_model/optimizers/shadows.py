@@ -15,7 +15,8 @@ this rank's shard of a DTensor. A *plain* tensor is dense, and has memory of its
 from __future__ import annotations
 
 import collections
-from typing import Dict, Hashable, Iterable, Iterator, Mapping, NamedTuple, Tuple
+from typing import NamedTuple
+from collections.abc import Hashable, Iterable, Iterator, Mapping
 
 import torch
 
@@ -36,7 +37,7 @@ _STRAYED_RATIO_MIN = 2
 _FIRST_MOMENTS = "exp_avg", "momentum_buffer"
 _INDEX_END = 2**31  # a larger dict key is an id(), which differs between processes
 
-_Path = Tuple[Hashable, ...]  # the keys and indices that lead to a value in the nested state
+_Path = tuple[Hashable, ...]  # the keys and indices that lead to a value in the nested state
 
 
 class Shadow(NamedTuple):
@@ -48,7 +49,7 @@ class Shadow(NamedTuple):
     is_trained: bool  # an optimizer updates it; otherwise it only follows the weights
 
 
-class Shadows(Dict[str, Shadow]):
+class Shadows(dict[str, Shadow]):
     """The shadows among `parts`, the objects in Mesh's `state`, by a name that all replicas share.
 
     `parameters` has this rank's shards of the module's parameters.

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import re
 import weakref
-from typing import Any, Dict
+from typing import Any
 
 import torch
 
@@ -26,7 +26,7 @@ _WATCHED_MAX = 4  # parameters sampled per group, besides its last, to keep each
 # as AdamWScheduleFree, shrink them less, and overcorrecting would make the weights grow.
 _DECOUPLED = re.compile(r"(Fused|Paged)?(AdamW|Muon|Lion)(\d+bit)?")
 
-_Options = Dict[str, Any]  # an item of optimizer.param_groups
+_Options = dict[str, Any]  # an item of optimizer.param_groups
 
 
 class _Group:

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import ctypes
 import logging
-from typing import Sequence
+from collections.abc import Sequence
 
 import torch
 

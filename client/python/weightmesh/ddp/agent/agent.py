@@ -39,7 +39,7 @@ import socket
 import subprocess
 import tempfile
 from pathlib import Path
-from typing import Sequence
+from collections.abc import Sequence
 
 from ..._base import names, trainer_events
 from ..._base.children import CHECKPOINT_GRACE_SECONDS, CHECKPOINT_MARK

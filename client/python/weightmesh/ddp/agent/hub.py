@@ -25,7 +25,8 @@ import socket
 import time
 from multiprocessing.connection import Connection
 from pathlib import Path
-from typing import Iterator, NamedTuple
+from typing import NamedTuple
+from collections.abc import Iterator
 
 from ..._base.messages import Stop, say
 from ...launcher.arguments.ddp_plan import Plan

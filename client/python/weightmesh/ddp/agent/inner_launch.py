@@ -14,7 +14,8 @@ import socket
 import sys
 from multiprocessing import reduction
 from multiprocessing.connection import Connection
-from typing import TYPE_CHECKING, Mapping, NamedTuple, Sequence
+from typing import TYPE_CHECKING, NamedTuple
+from collections.abc import Mapping, Sequence
 
 if TYPE_CHECKING:
     from torch.distributed.launcher.api import LaunchConfig

@@ -6,7 +6,8 @@ lead them to the *agent*, the process that replaces torchrun on this machine.
 
 from __future__ import annotations
 
-from typing import Mapping, NamedTuple
+from typing import NamedTuple
+from collections.abc import Mapping
 
 from ..._base import names, once
 from ...launcher.host.addresses import LOOPBACK

@@ -9,7 +9,8 @@ steps in a row.
 from __future__ import annotations
 
 import collections
-from typing import Callable, Mapping
+from typing import Callable
+from collections.abc import Mapping
 
 # In training, a longer wait is reported as a hang. A data loader may need a minute to start.
 _HANG_SECONDS = 120

@@ -9,7 +9,8 @@ import contextlib
 import signal
 import subprocess
 import time
-from typing import Iterable, Mapping, NamedTuple
+from typing import NamedTuple
+from collections.abc import Iterable, Mapping
 
 from ..._base.children import ends_with_parent
 from .inner_launch import Workers

@@ -15,7 +15,7 @@ from __future__ import annotations
 import contextlib
 import mmap
 import tempfile
-from typing import Collection, Iterator
+from collections.abc import Collection, Iterator
 
 import torch
 

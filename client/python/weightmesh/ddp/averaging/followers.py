@@ -18,7 +18,8 @@ import collections
 import dataclasses
 import math
 import weakref
-from typing import Callable, Iterable, Iterator
+from typing import Callable
+from collections.abc import Iterable, Iterator
 
 import torch
 from torch.nn import Module

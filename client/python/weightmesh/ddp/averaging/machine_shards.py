@@ -10,7 +10,8 @@ part, and then passes it on to the others.
 
 from __future__ import annotations
 
-from typing import Any, Callable, Sequence
+from typing import Any, Callable
+from collections.abc import Sequence
 
 import torch
 import torch.distributed as dist

@@ -30,7 +30,8 @@ import contextlib
 import glob
 import logging
 import os
-from typing import TYPE_CHECKING, Any, Callable, Iterator, NamedTuple, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Callable, NamedTuple, TypeVar, cast
+from collections.abc import Iterator
 
 import torch
 from torch.distributed import ProcessGroup

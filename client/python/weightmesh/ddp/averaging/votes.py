@@ -21,7 +21,8 @@ from __future__ import annotations
 
 import json
 import math
-from typing import Callable, Mapping, NamedTuple, TypeVar
+from typing import Callable, NamedTuple, TypeVar
+from collections.abc import Mapping
 
 T = TypeVar("T")
 

@@ -25,7 +25,7 @@ import struct
 import time
 import zlib
 from multiprocessing.connection import Connection
-from typing import Callable, List, NamedTuple, Union
+from typing import Callable, NamedTuple, Union
 
 from ..._base.messages import JOB_IS_OVER, Stop, say
 from .keys import Key
@@ -46,7 +46,7 @@ _CONNECT_SECONDS_MAX = 600  # as long as the other machines wait for this one at
 _QUIET_SECONDS = 5  # a daemon restarts within this time, which is not worth a message
 POLL_SECONDS = 0.1
 
-Sockets = List[Union[socket.socket, Connection]]
+Sockets = list[Union[socket.socket, Connection]]
 # Waits up to POLL_SECONDS, and returns the sockets that can be read. Raises if a rank has failed.
 Poll = Callable[[Sockets], Sockets]
 

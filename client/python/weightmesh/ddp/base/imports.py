@@ -10,7 +10,8 @@ from __future__ import annotations
 import sys
 from importlib.machinery import ModuleSpec
 from types import ModuleType
-from typing import Callable, Sequence
+from typing import Callable
+from collections.abc import Sequence
 
 
 def after_import(name: str, act: Callable[[ModuleType], None]) -> None:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import bisect
 import itertools
-from typing import Iterable
+from collections.abc import Iterable
 
 
 class Layout:

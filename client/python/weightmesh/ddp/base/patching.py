@@ -10,7 +10,8 @@ import functools
 import inspect
 import sys
 import types
-from typing import Any, Callable, Mapping
+from typing import Any, Callable
+from collections.abc import Mapping
 
 import torch
 

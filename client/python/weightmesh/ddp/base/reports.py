@@ -16,7 +16,7 @@ import collections
 import math
 import os
 import time
-from typing import Sequence
+from collections.abc import Sequence
 
 from ..._base import once
 

@@ -9,7 +9,8 @@ together. So a single all-gather serves them all, and each group picks its membe
 from __future__ import annotations
 
 import hashlib
-from typing import Callable, Iterator, Sequence
+from typing import Callable
+from collections.abc import Iterator, Sequence
 
 from .agent_client import AgentClient
 from .collectives import Buffer, Collectives, Selector, select_all

@@ -29,7 +29,8 @@ import itertools
 import json
 import time
 import zlib
-from typing import Callable, Dict, Iterator, List, Mapping, NamedTuple, NoReturn, TypeVar, Union
+from typing import Callable, NamedTuple, NoReturn, TypeVar, Union
+from collections.abc import Iterator, Mapping
 
 from ..base.call_site import CallSite
 from ..base.daemon_client import NONE, Op
@@ -43,7 +44,7 @@ from .matching import Header
 T = TypeVar("T")
 Buffer = Union[bytes, bytearray, memoryview]
 # By a hash of the call: the results of collectives before the training, each by rank.
-Recording = Dict[int, List[Dict[int, bytes]]]
+Recording = dict[int, list[dict[int, bytes]]]
 # From the first piece of a rank's data, the bytes of that data which the caller needs.
 Selector = Callable[[bytes], slice]
 

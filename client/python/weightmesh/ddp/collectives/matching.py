@@ -13,7 +13,8 @@ backward pass in which DDP has averaged gradients.
 from __future__ import annotations
 
 import struct
-from typing import Mapping, NamedTuple
+from typing import NamedTuple
+from collections.abc import Mapping
 
 FORMAT = 2  # the first byte of a header; it is 0 or 1 in release 0.6
 _NUMBERS = struct.Struct("<BQQIf????Q")  # FORMAT, and the fields of Header from `size` on

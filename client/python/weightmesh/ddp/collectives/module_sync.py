@@ -16,7 +16,8 @@ from __future__ import annotations
 
 import contextlib
 import zlib
-from typing import Iterable, Mapping, NamedTuple, Sequence
+from typing import NamedTuple
+from collections.abc import Iterable, Mapping, Sequence
 
 import torch
 

@@ -28,7 +28,8 @@ import hashlib
 import os
 import secrets
 from pathlib import Path
-from typing import Any, Callable, Dict, List, NamedTuple, Sequence, Union
+from typing import Any, Callable, NamedTuple, Union
+from collections.abc import Sequence
 
 from ..._base.folder import local_folders
 from ..._base.messages import say
@@ -46,9 +47,9 @@ from .save_record import (
 )
 
 # An all-gather of the agents, through JSON. The result is by node rank.
-Gather = Callable[[object], List[Any]]
+Gather = Callable[[object], list[Any]]
 # By name: the stamp of a file, or the target of a symbolic link.
-_Offer = Dict[str, Union[List[int], str]]
+_Offer = dict[str, Union[list[int], str]]
 
 
 class _Report(NamedTuple):

@@ -16,12 +16,13 @@ import contextlib
 import grp
 import os
 from pathlib import Path
-from typing import Any, Dict, Iterable, List, NamedTuple
+from typing import Any, NamedTuple
+from collections.abc import Iterable
 
 from ..._base.permissions import PRIVATE_FILE, Permissions, create_folder, narrowest
 
 # By the name of a file or folder: the fields of an _Original, which are JSON.
-Description = Dict[str, List[Any]]
+Description = dict[str, list[Any]]
 
 
 class _Original(NamedTuple):

@@ -16,7 +16,8 @@ import os
 import time
 import zipfile
 from pathlib import Path
-from typing import Callable, Mapping
+from typing import Callable
+from collections.abc import Mapping
 
 from ..._base.messages import say
 from ..._base.permissions import Permissions

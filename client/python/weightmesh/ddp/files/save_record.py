@@ -19,7 +19,8 @@ import re
 import secrets
 import shutil
 from pathlib import Path
-from typing import Any, Dict, Iterable, NamedTuple
+from typing import Any, NamedTuple
+from collections.abc import Iterable
 
 from ..._base.folder import read_json, write_json
 
@@ -28,7 +29,7 @@ KEPT_FOLDER = ".weightmesh-kept"  # for files that would otherwise be overwritte
 _SAVES_MAX = 32
 
 # The state of the sync schedule and of the outer optimizer's settings, as JSON.
-Course = Dict[str, Any]
+Course = dict[str, Any]
 
 
 class ScriptSave(NamedTuple):

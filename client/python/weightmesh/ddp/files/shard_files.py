@@ -10,7 +10,8 @@ from __future__ import annotations
 import inspect
 import time
 from pathlib import Path
-from typing import Any, Mapping
+from typing import Any
+from collections.abc import Mapping
 
 import torch
 

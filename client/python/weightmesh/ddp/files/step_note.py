@@ -14,7 +14,8 @@ import json
 import os
 import secrets
 from pathlib import Path
-from typing import Any, Iterable
+from typing import Any
+from collections.abc import Iterable
 
 from ..._base.folder import write_json
 from .save_record import Course, ScriptSave

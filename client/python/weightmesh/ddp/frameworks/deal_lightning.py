@@ -16,7 +16,8 @@ import copy
 import functools
 import math
 import sys
-from typing import Any, Callable, Iterator
+from typing import Any, Callable
+from collections.abc import Iterator
 
 import torch
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler

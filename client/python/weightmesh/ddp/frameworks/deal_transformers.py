@@ -16,7 +16,8 @@ import functools
 import itertools
 import sys
 from types import ModuleType
-from typing import Any, Iterator
+from typing import Any
+from collections.abc import Iterator
 
 import torch
 from torch.utils.data import BatchSampler, SequentialSampler

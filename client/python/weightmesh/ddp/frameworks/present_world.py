@@ -9,7 +9,8 @@ goes meanwhile, all ranks see that in the same collective, and run the code agai
 from __future__ import annotations
 
 import contextlib
-from typing import Callable, ContextManager, Iterator, TypeVar
+from typing import Callable, TypeVar
+from collections.abc import Iterator
 
 from ...integrations._saving import replaced
 from ..collectives.collectives import MembersChanged
@@ -17,7 +18,7 @@ from ..run.rank import Rank
 
 T = TypeVar("T")
 # Takes this rank's number and the size of the narrowed world, and shows them to a framework.
-Show = Callable[[int, int], ContextManager[object]]
+Show = Callable[[int, int], contextlib.AbstractContextManager[object]]
 
 
 @contextlib.contextmanager

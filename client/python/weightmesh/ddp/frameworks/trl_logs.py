@@ -11,7 +11,8 @@ import collections
 import json
 import weakref
 from types import ModuleType
-from typing import Any, Mapping, NamedTuple, Sequence
+from typing import Any, NamedTuple
+from collections.abc import Mapping, Sequence
 
 import torch
 

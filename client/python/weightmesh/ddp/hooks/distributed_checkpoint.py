@@ -26,7 +26,8 @@ import os
 import pickle
 import sys
 from types import ModuleType
-from typing import Any, Callable, Dict, Iterator, Mapping, Tuple, TypeVar
+from typing import Any, Callable, TypeVar
+from collections.abc import Iterator, Mapping
 
 from ..._ranks.process_group import ProcessGroupRanks
 from ..base import internals
@@ -36,9 +37,9 @@ from .group_hooks import is_cut_across_machines, spans_machines
 from .save_hooks import after_save, before_save
 
 T = TypeVar("T")
-_Path = Tuple[object, ...]  # the keys that lead to an entry
+_Path = tuple[object, ...]  # the keys that lead to an entry
 _Tree = Mapping[object, object]
-_Entries = Dict[_Path, object]
+_Entries = dict[_Path, object]
 
 
 def install(rank: Rank, saver: ModuleType) -> None:

@@ -25,7 +25,8 @@ import dataclasses
 import functools
 import importlib
 import weakref
-from typing import Any, Sequence
+from typing import Any
+from collections.abc import Sequence
 
 import torch
 import torch.distributed as dist

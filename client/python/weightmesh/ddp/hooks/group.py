@@ -21,7 +21,8 @@ import ctypes
 import functools
 import itertools
 import struct
-from typing import Any, Callable, Iterator, NoReturn, Protocol, Sequence
+from typing import Any, Callable, NoReturn, Protocol
+from collections.abc import Iterator, Sequence
 
 import torch
 import torch.distributed as dist

@@ -19,7 +19,7 @@ import fcntl
 import os
 from pathlib import Path
 from types import ModuleType
-from typing import Iterator, Mapping
+from collections.abc import Iterator, Mapping
 
 import torch
 

@@ -25,7 +25,8 @@ import contextlib
 import itertools
 import os
 from pathlib import Path
-from typing import Any, Callable, Iterator, NamedTuple, Sequence
+from typing import Any, Callable, NamedTuple
+from collections.abc import Iterator, Sequence
 
 from ..._base.folder import write_json
 from ..._native.dealer import Dealer, JobShape, Share

@@ -16,7 +16,8 @@ from __future__ import annotations
 
 import base64
 import json
-from typing import Any, Callable, Mapping, TypeVar
+from typing import Any, Callable, TypeVar
+from collections.abc import Mapping
 
 from ..._values.encoding import NeedsTransfer, decode, encode
 from ..._values.objects import CodeRestorer, Split

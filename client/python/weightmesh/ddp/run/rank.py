@@ -22,7 +22,8 @@ from __future__ import annotations
 import contextlib
 import os
 import sys
-from typing import Callable, Iterator, Sequence
+from typing import Callable
+from collections.abc import Iterator, Sequence
 
 import torch
 from torch.distributed import ProcessGroup

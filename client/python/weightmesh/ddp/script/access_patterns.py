@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import dataclasses
 import enum
-from typing import Hashable
+from collections.abc import Hashable
 
 # A hint that comes again within so many updates belongs to the training. Scripts often update a
 # moving average or log in every tenth step, and they rarely evaluate that often.

@@ -16,7 +16,7 @@ from __future__ import annotations
 import sys
 import traceback
 import weakref
-from typing import Sequence
+from collections.abc import Sequence
 
 import torch
 from torch.optim import Optimizer

@@ -9,7 +9,8 @@ several passes can be counted as one training step.
 from __future__ import annotations
 
 import weakref
-from typing import Iterator, Union
+from typing import Union
+from collections.abc import Iterator
 
 import torch
 from torch.nn.parallel import DistributedDataParallel

@@ -22,7 +22,7 @@ import struct
 import sys
 import traceback
 import weakref
-from typing import TYPE_CHECKING, Any, Callable, ContextManager
+from typing import TYPE_CHECKING, Any, Callable
 
 from torch.optim import Optimizer
 
@@ -108,7 +108,7 @@ def find_loop() -> Loop:
     return Loop()
 
 
-def _noting_for_resume(trainer: _Trainer, is_last: bool) -> ContextManager[None]:
+def _noting_for_resume(trainer: _Trainer, is_last: bool) -> contextlib.AbstractContextManager[None]:
     """A context in which a saved checkpoint becomes the one to resume from, if it `is_last`."""
     marker = getattr(trainer, RESUME_MARKER, None)
     # An active marker records the next checkpoint that is saved.

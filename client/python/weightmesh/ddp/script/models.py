@@ -16,7 +16,7 @@ from __future__ import annotations
 import contextlib
 import gc
 import weakref
-from typing import Container, Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator
 
 import torch
 from torch.optim import Optimizer

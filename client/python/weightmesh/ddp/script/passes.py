@@ -20,7 +20,8 @@ import collections
 import contextlib
 import statistics
 import time
-from typing import Iterator, NamedTuple
+from typing import NamedTuple
+from collections.abc import Iterator
 
 import torch
 

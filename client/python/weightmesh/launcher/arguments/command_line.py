@@ -13,7 +13,8 @@ from __future__ import annotations
 import argparse
 import os
 import re
-from typing import Callable, NoReturn, Sequence
+from typing import Callable, NoReturn
+from collections.abc import Sequence
 
 from ..._base.secrets import without_tokens
 from ..host.addresses import CONTROL_PORT

@@ -14,7 +14,8 @@ import re
 import shlex
 import sys
 from pathlib import Path
-from typing import Callable, NamedTuple, Sequence
+from typing import Callable, NamedTuple
+from collections.abc import Sequence
 
 MACHINES_MAX = 1024  # the daemons' limit
 _RANKS_MAX = 256  # on one machine

@@ -11,7 +11,7 @@ import json
 import os
 import re
 from pathlib import Path
-from typing import Sequence
+from collections.abc import Sequence
 
 from .torchrun_flags import picks_first_machine
 

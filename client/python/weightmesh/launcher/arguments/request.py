@@ -14,7 +14,7 @@ import argparse
 import dataclasses
 import os
 import re
-from typing import Mapping
+from collections.abc import Mapping
 
 from ..._base.messages import say
 from ..host.addresses import CONTROL_PORT, Address, parse_address

@@ -19,7 +19,7 @@ from __future__ import annotations
 import argparse
 import re
 import socket
-from typing import Mapping
+from collections.abc import Mapping
 
 from ..._base.messages import say
 from ..host.addresses import CONTROL_PORT, Address, is_loopback, parse_address, try_port

@@ -17,7 +17,8 @@ import re
 import socket
 import struct
 from pathlib import Path
-from typing import Iterable, NamedTuple
+from typing import NamedTuple
+from collections.abc import Iterable
 
 LOOPBACK = "127.0.0.1"
 CONTROL_PORT = 7473  # the daemon's default port, the only one that a job needs open

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import os
 from pathlib import Path
-from typing import Mapping
+from collections.abc import Mapping
 
 from ..._base.children import CHECKPOINT_GRACE_SECONDS
 from ..._base.messages import say

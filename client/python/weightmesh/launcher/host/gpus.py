@@ -15,7 +15,7 @@ import re
 import subprocess
 import sys
 from pathlib import Path
-from typing import Mapping
+from collections.abc import Mapping
 
 _ANSWER_SECONDS_MAX = 60  # a driver can be slow to initialize, but it may also hang
 # Counts the GPUs. It runs in a process of its own, because a driver starts threads, and may crash.

@@ -16,7 +16,7 @@ import ipaddress
 import os
 import re
 import socket
-from typing import Iterator
+from collections.abc import Iterator
 from urllib.parse import unquote_to_bytes
 
 from .addresses import Address, is_loopback, parse_address

@@ -20,7 +20,7 @@ import os
 import select
 import signal
 import time
-from typing import Iterator
+from collections.abc import Iterator
 
 from ..._base.children import ancestors, has_terminal, is_stopped
 

@@ -14,7 +14,7 @@ import dataclasses
 import os
 import re
 from pathlib import Path
-from typing import Mapping
+from collections.abc import Mapping
 from urllib.parse import quote
 
 from ..._base.children import ancestors

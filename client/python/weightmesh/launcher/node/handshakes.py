@@ -16,7 +16,7 @@ import re
 import socket
 import ssl
 from pathlib import Path
-from typing import Any, Callable, ContextManager, NamedTuple
+from typing import Any, Callable, NamedTuple
 
 from ..host import proxy
 from ..host.addresses import CONTROL_PORT, Address
@@ -77,7 +77,9 @@ class Handshakes:
         return direct._replace(problem=problem + proxied.problem, is_final=is_final)
 
     def _contact(
-        self, member: Address, connect: Callable[[Address, float], ContextManager[socket.socket]]
+        self,
+        member: Address,
+        connect: Callable[[Address, float], contextlib.AbstractContextManager[socket.socket]],
     ) -> HandshakeResult:
         """One handshake over a socket from connect(). A failure is returned, not raised."""
         try:

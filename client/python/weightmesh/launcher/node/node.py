@@ -19,7 +19,7 @@ import re
 import signal
 import time
 from pathlib import Path
-from typing import Iterable, Sequence
+from collections.abc import Iterable, Sequence
 
 from ..._base import once
 from ..._base.children import ends_with_parent

@@ -14,7 +14,8 @@ from __future__ import annotations
 
 import ipaddress
 import time
-from typing import Iterator, NamedTuple
+from typing import NamedTuple
+from collections.abc import Iterator
 
 from ..._base.messages import say
 from ..arguments.job_token import Token

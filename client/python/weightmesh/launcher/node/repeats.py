@@ -11,7 +11,7 @@ and does the printing.
 from __future__ import annotations
 
 import re
-from typing import Iterator
+from collections.abc import Iterator
 
 from ..._base import once
 

@@ -8,7 +8,7 @@ the processes, and the *status* is the launcher's progress line below all other 
 from __future__ import annotations
 
 import re
-from typing import Sequence
+from collections.abc import Sequence
 
 # A longer line is passed on in pieces, so that output without newlines cannot fill the memory.
 LINE_BYTES_MAX = 1 << 20

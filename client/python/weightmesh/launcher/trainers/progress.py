@@ -15,13 +15,14 @@ limits the run.
 
 from __future__ import annotations
 
-from typing import Any, Dict, Iterator
+from typing import Any
+from collections.abc import Iterator
 
 _MACHINES_A_LINE = 4  # keeps a line of the summary readable
 _LOST_LINES_MAX = 8  # further lost machines are only counted
 _UNKNOWN, _NONE = "BOTTLENECK_KIND_UNSPECIFIED", "BOTTLENECK_KIND_NONE"
 
-Json = Dict[str, Any]  # a message of the daemon
+Json = dict[str, Any]  # a message of the daemon
 
 
 def count(number: int, noun: str) -> str:

@@ -21,7 +21,7 @@ import struct
 import termios
 import threading
 import time
-from typing import Collection, Sequence
+from collections.abc import Collection, Sequence
 
 from .lines import Lines
 

@@ -20,7 +20,8 @@ import signal
 import subprocess
 import sys
 import time
-from typing import Callable, Collection, Mapping, Sequence
+from typing import Callable
+from collections.abc import Collection, Mapping, Sequence
 
 from ..._base.children import ends_with_parent, started_at
 from ..._base.messages import JOB_IS_OVER, Stop, describe_end, say
