@@ -181,7 +181,7 @@ target_precompile_headers(weightmesh_pch PRIVATE ${weightmesh_common_headers})
 
 set(weightmesh_folders proto cuda daemon/core daemon/mem daemon/transport daemon/runtime client)
 if(NOT WEIGHTMESH_CORE_ONLY)
-  list(APPEND weightmesh_folders daemon/transport/ucx daemon/control daemon/web daemon client/ctl)
+  list(APPEND weightmesh_folders daemon/transport/ucx daemon/control daemon/web daemon daemon/ctl)
 endif()
 if(NOT WEIGHTMESH_CORE_ONLY AND WEIGHTMESH_BUILD_EXAMPLES)
   list(APPEND weightmesh_folders client/examples deploy/demo)

@@ -113,11 +113,11 @@ add_library(weightmesh_client_objects OBJECT
   src/updater/update_queue.cc
   src/updater/updater.cc
   src/weights/change_watch.cc
-  src/weights/code_kernels.cc
+  src/kernels/code_kernels.cc
   src/weights/fragment_plan.cc
   src/weights/host_processor.cc
   src/weights/host_streamer.cc
-  src/weights/kernels.cc
+  src/kernels/kernels.cc
   src/weights/mix_pool.cc
   src/weights/outer_rule.cc
   src/weights/overshoot_watch.cc
@@ -147,23 +147,23 @@ set_source_files_properties(src/base/version.cc PROPERTIES
   COMPILE_DEFINITIONS WEIGHTMESH_VERSION="${PROJECT_VERSION}")
 set_target_properties(weightmesh_client_objects PROPERTIES
   POSITION_INDEPENDENT_CODE ON CXX_VISIBILITY_PRESET hidden VISIBILITY_INLINES_HIDDEN ON)
-# Equal bits on every CPU target, see src/weights/kernels.h; -O3 for the vectorizer, where anything is
+# Equal bits on every CPU target, see src/kernels/kernels.h; -O3 for the vectorizer, where anything is
 # optimized at all.
 target_compile_options(weightmesh_client_objects PRIVATE -ffp-contract=off ${weightmesh_most_optimized})
-set_source_files_properties(src/weights/kernels.cc src/weights/code_kernels.cc
+set_source_files_properties(src/kernels/kernels.cc src/kernels/code_kernels.cc
   PROPERTIES COMPILE_OPTIONS $<$<NOT:$<CONFIG:Debug>>:-O3>)
 if(CMAKE_SYSTEM_PROCESSOR MATCHES "^(x86_64|AMD64)$")
   target_sources(weightmesh_client_objects PRIVATE
-    src/weights/code_kernels_avx2.cc src/weights/code_kernels_avx512.cc src/weights/kernels_avx2.cc src/weights/kernels_avx512.cc)
-  set_source_files_properties(src/weights/code_kernels_avx2.cc PROPERTIES COMPILE_OPTIONS "-O3;-mavx2;-mfma")
-  set_source_files_properties(src/weights/kernels_avx2.cc PROPERTIES COMPILE_OPTIONS "-O3;-mavx2")
-  set_property(SOURCE src/weights/kernels_avx512.cc src/weights/code_kernels_avx512.cc PROPERTY COMPILE_OPTIONS
+    src/kernels/code_kernels_avx2.cc src/kernels/code_kernels_avx512.cc src/kernels/kernels_avx2.cc src/kernels/kernels_avx512.cc)
+  set_source_files_properties(src/kernels/code_kernels_avx2.cc PROPERTIES COMPILE_OPTIONS "-O3;-mavx2;-mfma")
+  set_source_files_properties(src/kernels/kernels_avx2.cc PROPERTIES COMPILE_OPTIONS "-O3;-mavx2")
+  set_property(SOURCE src/kernels/kernels_avx512.cc src/kernels/code_kernels_avx512.cc PROPERTY COMPILE_OPTIONS
     -O3 -mfma -mavx512f -mavx512bw -mavx512vl -mavx512dq)
 endif()
 # These change no result. Without the first, g++ does not vectorize a choice between two sums. Without
 # the second, a short loop may cross a cache line, which costs a publish up to a tenth of its time.
-set_property(SOURCE src/weights/kernels.cc src/weights/kernels_avx2.cc src/weights/kernels_avx512.cc
-  src/weights/code_kernels.cc src/weights/code_kernels_avx2.cc src/weights/code_kernels_avx512.cc
+set_property(SOURCE src/kernels/kernels.cc src/kernels/kernels_avx2.cc src/kernels/kernels_avx512.cc
+  src/kernels/code_kernels.cc src/kernels/code_kernels_avx2.cc src/kernels/code_kernels_avx512.cc
   APPEND PROPERTY COMPILE_OPTIONS -fno-trapping-math -falign-loops=64)
 
 # What trainers link: target_link_libraries(trainer weightmesh), #include "weightmesh/weightmesh.hpp".

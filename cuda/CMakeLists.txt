@@ -79,14 +79,8 @@ else()
   add_custom_command(
     OUTPUT ${image}
     COMMAND ${nvcc} ${generate} -gencode arch=${oldest},code=${oldest} -I${CMAKE_SOURCE_DIR} -o ${image}
-            ${CMAKE_CURRENT_SOURCE_DIR}/kernels.cu
-    DEPENDS kernels.cu block_checksum.h block_weights.h byte_blocks.h kernel_tables.h
-            ${CMAKE_SOURCE_DIR}/proto/byte_ranges.h
-            device_language.h stream_apply.h stream_call.h stream_publish.h stream_threads.h
-            ${CMAKE_SOURCE_DIR}/proto/block_table.h
-            ${CMAKE_SOURCE_DIR}/proto/modulo_wire.h ${CMAKE_SOURCE_DIR}/proto/stream_step.h
-            update_kernels.h warp_code.h
-            ${CMAKE_SOURCE_DIR}/proto/update_code.h ${CMAKE_SOURCE_DIR}/proto/update_passes.h
+            -MD -MF ${image}.d ${CMAKE_CURRENT_SOURCE_DIR}/kernels/kernels.cu
+    DEPFILE ${image}.d
     COMMENT "Compiling the kernels for GPUs"
     VERBATIM)
 

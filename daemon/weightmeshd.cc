@@ -42,7 +42,7 @@
 #include "daemon/runtime/state/state.h"
 #include "daemon/runtime/surroundings/failure.h"
 #include "daemon/runtime/surroundings/inherited.h"
-#include "daemon/transport/ucx/contain_ucx.h"
+#include "daemon/transport/ucx/guards/contain_ucx.h"
 #include "daemon/transport/ucx/network_device.h"
 
 namespace weightmesh {

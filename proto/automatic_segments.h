@@ -17,7 +17,7 @@ namespace weightmesh {
 constexpr uint64_t AutomaticSegments(WireFormat wire, uint64_t parameters) {
   constexpr uint64_t kSegmentBytes = 128 << 10;
   // With at least 18 segments, an exact mean spreads its load evenly
-  // (daemon/core/run/exact_tree.h).
+  // (daemon/core/consensus/exact_tree.h).
   constexpr uint64_t kSegmentsMin = 18;
   constexpr uint64_t kSegmentsMax = 1024;
   const uint64_t by_size = WireBytes(wire, parameters) / kSegmentBytes;

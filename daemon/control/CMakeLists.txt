@@ -32,22 +32,22 @@ add_library(weightmesh_control STATIC
   mesh/convert_mesh.cc
   mesh/convert_progress.cc
   mesh/convert_statistics.cc
-  peer/convert_attendance.cc
-  peer/convert_global_part.cc
-  peer/convert_pace.cc
-  peer/convert_job.cc
-  peer/convert_steering.cc
-  peer/convert_transfer.cc
-  peer/convert_letter.cc
-  peer/convert_links.cc
-  peer/convert_peer_from_proto.cc
-  peer/convert_peer_to_proto.cc
+  convert/convert_attendance.cc
+  convert/convert_global_part.cc
+  convert/convert_pace.cc
+  convert/convert_job.cc
+  convert/convert_steering.cc
+  convert/convert_transfer.cc
+  convert/convert_letter.cc
+  convert/convert_links.cc
+  convert/convert_peer_from_proto.cc
+  convert/convert_peer_to_proto.cc
   peer/dialed_pipe.cc
   peer/peer_client.cc
   peer/peer_service.cc
   peer/pipe_call.cc
   peer/pipe_message.cc
-  peer/protocol_version.cc
+  convert/protocol_version.cc
   peer/served_pipes.cc
   watch/event_log.cc
   watch/watch_call.cc
@@ -65,5 +65,5 @@ target_link_libraries(weightmesh_control PUBLIC
   absl::flat_hash_set
 )
 target_precompile_headers(weightmesh_control REUSE_FROM weightmesh_grpc_pch)
-set_source_files_properties(peer/protocol_version.cc PROPERTIES
+set_source_files_properties(convert/protocol_version.cc PROPERTIES
   COMPILE_DEFINITIONS WEIGHTMESH_VERSION="${PROJECT_VERSION}" SKIP_PRECOMPILE_HEADERS ON)

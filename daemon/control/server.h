@@ -7,9 +7,9 @@
 #include "absl/status/statusor.h"
 #include "absl/time/time.h"
 #include "daemon/control/access/gatekeeper.h"
+#include "daemon/control/convert/pipe_handler.h"
 #include "daemon/control/mesh/mesh_source.h"
 #include "daemon/control/peer/peer_handler.h"
-#include "daemon/control/peer/pipe_handler.h"
 #include "daemon/control/watch/watch_limits.h"
 
 namespace weightmesh {

@@ -15,7 +15,7 @@ add_library(weightmesh_core STATIC
   collective/backup_rules.cc
   collective/loss_rules.cc
   collective/rank_granter.cc
-  collective/reliable_sender.cc
+  collective/link/reliable_sender.cc
   collective/all_gathers.cc
   collective/remote_members.cc
   collective/local_member.cc
@@ -40,9 +40,9 @@ add_library(weightmesh_core STATIC
   mail/mail_sender.cc
   mail/mailbox.cc
   mail/mailboxes.cc
-  mesh/broadcast_queue.cc
+  mesh/swim/broadcast_queue.cc
   mesh/last_members.cc
-  mesh/member_table.cc
+  mesh/swim/member_table.cc
   mesh/membership.cc
   mesh/membership_claims.cc
   mesh/membership_links.cc
@@ -54,18 +54,18 @@ add_library(weightmesh_core STATIC
   mesh/mesh_gossip.cc
   mesh/mesh_links.cc
   mesh/node_identity.cc
-  mesh/probe_order.cc
-  mesh/suspicion.cc
-  mesh/swim.cc
-  mesh/swim_merge.cc
-  mesh/swim_policy.cc
-  mesh/swim_probe.cc
+  mesh/swim/probe_order.cc
+  mesh/swim/suspicion.cc
+  mesh/swim/swim.cc
+  mesh/swim/swim_merge.cc
+  mesh/swim/swim_policy.cc
+  mesh/swim/swim_probe.cc
   mesh/tenure.cc
   mesh/unread_reports.cc
   messages/run_config.cc
   messages/swim_message.cc
   messages/topology_change.cc
-  node/node_context.cc
+  context/node_context.cc
   node/node_core.cc
   node/operator_view.cc
   paths/link_plan.cc
@@ -92,20 +92,20 @@ add_library(weightmesh_core STATIC
   replica/local_replicas.cc
   round/catch_up_planner.cc
   round/gossip_planner.cc
-  run/agreement.cc
+  consensus/agreement.cc
   run/describe_run.cc
-  run/exact_tree.cc
+  consensus/exact_tree.cc
   run/first_weights.cc
   run/founding_guard.cc
   run/heal_watch.cc
   run/lead.cc
-  run/link_meter.cc
-  run/consensus_decision.cc
+  run/links/link_meter.cc
+  consensus/consensus_decision.cc
   run/quorum.cc
   run/run.cc
   run/run_table.cc
   run/schedule.cc
-  run/share_rule.cc
+  run/links/share_rule.cc
   run/shares.cc
   run/sites.cc
   run/standstill_watch.cc
@@ -127,18 +127,18 @@ add_library(weightmesh_core STATIC
   source/waiting_requests.cc
   steering/evictions.cc
   steering/machine_names.cc
-  steering/orders.cc
+  job/orders.cc
   steering/steer_calls.cc
   steering/steer_calls_machines.cc
   steering/steered_trainers.cc
   steering/steering.cc
-  sync/ended_runs.cc
+  admission/ended_runs.cc
   sync/lost_nodes.cc
-  sync/namesakes.cc
+  admission/namesakes.cc
   sync/run_merging.cc
   sync/run_reporting.cc
   sync/run_scalars.cc
-  sync/split_brain.cc
+  admission/split_brain.cc
   transfer/chain.cc
   transfer/chunk_window.cc
   transfer/local_transfer.cc

@@ -16,7 +16,7 @@
 #include <utility>
 
 #include "absl/strings/match.h"
-#include "daemon/control/peer/convert_letter.h"
+#include "daemon/control/convert/convert_letter.h"
 #include "daemon/runtime/attach/blob_fetch.h"
 
 namespace weightmesh {

@@ -20,7 +20,7 @@
 #include "daemon/core/base/mutex.h"
 #include "daemon/mem/file_descriptor.h"
 #include "daemon/runtime/local_users.h"
-#include "daemon/transport/ucx/tcp_guard.h"
+#include "daemon/transport/ucx/guards/tcp_guard.h"
 
 namespace weightmesh {
 namespace {

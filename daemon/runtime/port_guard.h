@@ -2,8 +2,8 @@
 // daemon: its plaintext control port, and UCX's data port.
 //
 // gRPC and UCX have no hook for a new connection. So weightmeshd replaces the C library's accept
-// and connect (daemon/interposed.cc, daemon/transport/ucx/tcp_guard.cc), and there is one guard for
-// the process. Any thread may ask it.
+// and connect (daemon/interposed.cc, daemon/transport/ucx/guards/tcp_guard.cc), and there is one
+// guard for the process. Any thread may ask it.
 #pragma once
 
 #include "absl/status/status.h"

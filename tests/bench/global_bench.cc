@@ -17,9 +17,9 @@
 #include <vector>
 
 #include "absl/strings/str_format.h"
+#include "client/src/kernels/kernels.h"
 #include "client/src/updater/passes.h"
 #include "client/src/weights/host_coder.h"
-#include "client/src/weights/kernels.h"
 #include "tests/bench/best_of.h"
 #include "tests/bench/options.h"
 #include "tests/bench/report.h"

@@ -14,7 +14,7 @@
 #include "absl/strings/str_cat.h"
 #include "absl/strings/str_format.h"
 #include "absl/time/clock.h"
-#include "daemon/control/peer/convert_peer.h"
+#include "daemon/control/convert/convert_peer.h"
 #include "tests/bench/options.h"
 #include "tests/bench/report.h"
 #include "tests/process/testing/mesh.h"

@@ -12,7 +12,7 @@
 #include <cstdlib>
 #include <cstring>
 
-#include "client/src/weights/kernels.h"
+#include "client/src/kernels/kernels.h"
 #include "proto/segment_seal.h"
 
 namespace weightmesh::client {

@@ -8,8 +8,8 @@
 
 #include "absl/strings/str_cat.h"
 #include "daemon/control/access/plaintext.h"
+#include "daemon/control/convert/protocol_version.h"
 #include "daemon/control/peer/lru_cache.h"
-#include "daemon/control/peer/protocol_version.h"
 
 namespace weightmesh {
 namespace {

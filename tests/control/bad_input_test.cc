@@ -19,7 +19,7 @@
 
 #include "daemon/control/base/message_limits.h"
 #include "daemon/control/channel/channel.h"
-#include "daemon/control/peer/convert_peer.h"
+#include "daemon/control/convert/convert_peer.h"
 #include "daemon/control/server.h"
 #include "daemon/mem/file_descriptor.h"
 #include "proto/weightmesh/v1/mesh.grpc.pb.h"

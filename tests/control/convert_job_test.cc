@@ -2,7 +2,7 @@
 // unchanged, and an oversized one from a peer must be cut to its limits.
 //
 // Daemons send each other this record to share what they know about a job of `weightmesh run`.
-#include "daemon/control/peer/convert_job.h"
+#include "daemon/control/convert/convert_job.h"
 
 #include <gtest/gtest.h>
 

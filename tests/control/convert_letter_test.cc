@@ -5,7 +5,7 @@
 // Under --ddp, each machine's daemon sends these messages to the others. One has the sender's
 // `status`, in which a *gate* is a step barrier, and a list of `notes`, such as a piece of a
 // gathered value.
-#include "daemon/control/peer/convert_letter.h"
+#include "daemon/control/convert/convert_letter.h"
 
 #include <google/protobuf/text_format.h>
 #include <gtest/gtest.h>

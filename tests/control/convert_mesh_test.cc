@@ -4,7 +4,7 @@
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 
-#include "daemon/control/peer/convert_peer.h"
+#include "daemon/control/convert/convert_peer.h"
 #include "tests/control/samples.h"
 
 namespace weightmesh {

@@ -1,5 +1,5 @@
 // Converts messages of peers. No field is lost, and wrong values are refused or left out.
-#include "daemon/control/peer/convert_peer.h"
+#include "daemon/control/convert/convert_peer.h"
 
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
@@ -10,7 +10,7 @@
 #include <vector>
 
 #include "daemon/control/base/message_limits.h"
-#include "daemon/control/peer/protocol_version.h"
+#include "daemon/control/convert/protocol_version.h"
 #include "daemon/mem/founding.h"
 #include "google/protobuf/util/message_differencer.h"
 #include "tests/control/samples.h"

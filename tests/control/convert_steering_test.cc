@@ -3,7 +3,7 @@
 //
 // An *order* is a command such as "save a checkpoint" or "stop", and an *eviction* bars a machine
 // from the mesh.
-#include "daemon/control/peer/convert_steering.h"
+#include "daemon/control/convert/convert_steering.h"
 
 #include <gtest/gtest.h>
 

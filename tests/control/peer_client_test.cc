@@ -11,7 +11,7 @@
 #include <memory>
 #include <string>
 
-#include "daemon/control/peer/convert_peer.h"
+#include "daemon/control/convert/convert_peer.h"
 #include "daemon/control/server.h"
 #include "tests/control/await.h"
 #include "tests/control/fake_mesh.h"

@@ -3,8 +3,8 @@
 
 #include <string>
 
+#include "daemon/control/convert/link_offer.h"
 #include "daemon/control/mesh/mesh_source.h"
-#include "daemon/control/peer/link_offer.h"
 #include "daemon/core/messages/snapshot.h"
 #include "daemon/core/messages/swim_message.h"
 #include "daemon/core/messages/sync_message.h"

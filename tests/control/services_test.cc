@@ -10,10 +10,10 @@
 
 #include "absl/strings/str_cat.h"
 #include "daemon/control/channel/channel.h"
+#include "daemon/control/convert/convert_peer.h"
+#include "daemon/control/convert/protocol_version.h"
 #include "daemon/control/mesh/convert_mesh.h"
 #include "daemon/control/mesh_service.h"
-#include "daemon/control/peer/convert_peer.h"
-#include "daemon/control/peer/protocol_version.h"
 #include "daemon/control/server.h"
 #include "proto/weightmesh/v1/mesh.grpc.pb.h"
 #include "proto/weightmesh/v1/peer.grpc.pb.h"

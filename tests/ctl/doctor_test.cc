@@ -7,8 +7,8 @@
 #include <string>
 #include <vector>
 
-#include "client/ctl/doctor_checks.h"
-#include "client/ctl/render.h"
+#include "daemon/ctl/doctor_checks.h"
+#include "daemon/ctl/render/render.h"
 #include "tests/control/samples.h"
 
 namespace weightmesh::ctl {

@@ -1,5 +1,5 @@
 // The exact text of all tables.
-#include "client/ctl/render.h"
+#include "daemon/ctl/render/render.h"
 
 #include <gtest/gtest.h>
 

@@ -2,7 +2,7 @@
 // and whether each outcome counts as complete.
 //
 // These commands *steer* a run. The tests build the daemon's replies by hand, and need no daemon.
-#include "client/ctl/steer.h"
+#include "daemon/ctl/steer.h"
 
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
@@ -10,7 +10,7 @@
 #include <string>
 #include <vector>
 
-#include "client/ctl/render.h"
+#include "daemon/ctl/render/render.h"
 
 namespace weightmesh::ctl::steer_test {
 namespace {

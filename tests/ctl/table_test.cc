@@ -1,9 +1,9 @@
 // Tables, words and units.
-#include "client/ctl/table.h"
+#include "daemon/ctl/render/table.h"
 
 #include <gtest/gtest.h>
 
-#include "client/ctl/units.h"
+#include "daemon/ctl/render/units.h"
 
 namespace weightmesh::ctl {
 namespace {

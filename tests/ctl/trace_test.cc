@@ -7,9 +7,9 @@
 #include <string>
 #include <vector>
 
-#include "client/ctl/trace_collector.h"
-#include "client/ctl/trace_file.h"
-#include "client/ctl/trace_spans.h"
+#include "daemon/ctl/traces/trace_collector.h"
+#include "daemon/ctl/traces/trace_file.h"
+#include "daemon/ctl/traces/trace_spans.h"
 #include "tests/testing/perfetto_slices.h"
 
 namespace weightmesh::ctl {

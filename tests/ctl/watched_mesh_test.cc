@@ -1,5 +1,5 @@
 // The events of a watch, put together, give the same state as a Get call.
-#include "client/ctl/watched_mesh.h"
+#include "daemon/ctl/watched_mesh.h"
 
 #include <gtest/gtest.h>
 

@@ -8,8 +8,8 @@
 #include <fstream>
 #include <string>
 
-#include "daemon/control/peer/convert_links.h"
-#include "daemon/control/peer/convert_peer.h"
+#include "daemon/control/convert/convert_links.h"
+#include "daemon/control/convert/convert_peer.h"
 #include "proto/attach.h"
 #include "proto/byte_codec.h"
 #include "proto/control_page.h"

@@ -2,8 +2,8 @@
 //
 // The first byte chooses the kind of message. The rest are its bytes.
 #include "daemon/control/channel/grpc_log.h"
-#include "daemon/control/peer/convert_links.h"
-#include "daemon/control/peer/convert_peer.h"
+#include "daemon/control/convert/convert_links.h"
+#include "daemon/control/convert/convert_peer.h"
 #include "tests/fuzz/core_world.h"
 #include "tests/fuzz/input.h"
 

@@ -31,7 +31,7 @@ target_link_options(gpu_double PRIVATE
 # The kernels give the bits of a GPU, which rounds each operation.
 set_source_files_properties(kernels.cc PROPERTIES
   COMPILE_OPTIONS "-ffp-contract=off;-Wno-unknown-pragmas"
-  OBJECT_DEPENDS ${CMAKE_SOURCE_DIR}/cuda/kernels.cu)
+  OBJECT_DEPENDS ${CMAKE_SOURCE_DIR}/cuda/kernels/kernels.cu)
 
 # UCX loads its part for GPUs only where this library is, too.
 add_library(gpu_double_nvml SHARED nvml.c)

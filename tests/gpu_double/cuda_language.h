@@ -1,4 +1,4 @@
-// CUDA's additions to C++ that cuda/kernels.cu uses, for the host. Only for kernels.cc.
+// CUDA's additions to C++ that cuda/kernels/kernels.cu uses, for the host. Only for kernels.cc.
 //
 // __ldcs, __stcs and the atomic functions check that the GPU may use the address.
 #pragma once

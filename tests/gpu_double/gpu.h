@@ -11,7 +11,7 @@
 
 #include "cuda/driver.h"
 #include "cuda/kernel_image.h"
-#include "cuda/kernel_tables.h"
+#include "cuda/kernels/kernel_tables.h"
 
 namespace weightmesh {
 
@@ -64,7 +64,7 @@ class Gpu {
 
   void Wait() const { Check(cuda_, cuda_.StreamSynchronize(stream_)); }
 
-  // Queues a kernel of cuda/kernels.cu. `arguments` have the exact types of its parameters.
+  // Queues a kernel of cuda/kernels/kernels.cu. `arguments` have the exact types of its parameters.
   template <typename... Arguments>
   CUresult Launch(const char* kernel, size_t blocks, Arguments... arguments) const {
     CUfunction function = nullptr;

@@ -7,7 +7,7 @@
 #include <vector>
 
 #include "client/src/weights/segment_passes.h"
-#include "cuda/kernel_tables.h"
+#include "cuda/kernels/kernel_tables.h"
 #include "tests/gpu_double/gpu.h"
 
 namespace weightmesh {

@@ -5,7 +5,7 @@
 
 #include "tests/gpu_double/cuda_language.h"
 //
-#include "cuda/kernels.cu"
+#include "cuda/kernels/kernels.cu"
 
 namespace weightmesh::gpu_double {
 namespace {

@@ -1,4 +1,4 @@
-// The kernels of cuda/kernels.cu, compiled for the host.
+// The kernels of cuda/kernels/kernels.cu, compiled for the host.
 #pragma once
 
 #include <cstddef>

@@ -1,4 +1,5 @@
-// The kernels of cuda/kernels.cu against the CPU's loops: equal bits in slots, weights and digests.
+// The kernels of cuda/kernels/kernels.cu against the CPU's loops: equal bits in slots, weights and
+// digests.
 #include <gtest/gtest.h>
 
 #define XXH_INLINE_ALL

@@ -9,7 +9,7 @@
 #include <cstdlib>
 #include <thread>
 
-#include "cuda/kernel_tables.h"
+#include "cuda/kernels/kernel_tables.h"
 #include "tests/gpu_double/gpu.h"
 #include "tests/gpu_double/stream_capture.h"
 

@@ -16,7 +16,7 @@
 
 #include "client/src/gpu/gpu_processor.h"
 #include "client/src/weights/fragment_plan.h"
-#include "proto/modulo_wire.h"
+#include "cuda/arithmetic/modulo_wire.h"
 #include "tests/client/weights/stream_replica.h"
 #include "tests/gpu_double/gpu.h"
 

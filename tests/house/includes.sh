@@ -41,14 +41,14 @@ forbid() {
 standard='<[a-z_0-9]+>'
 contract='"proto/[a-z_]+\.h"'  # never proto/weightmesh/v1, which is generated
 
-core='"daemon/core/([a-z]+/)?[a-z_]+\.h"'
+core='"daemon/core/([a-z]+/)*[a-z_]+\.h"'
 
 # room NAME ROOM...: what a folder of daemon/core may include; so there is no circle.
 room() {
   local name=$1 rooms
   rooms=$(IFS='|'; echo "$*")
   allow "daemon/core/$name" "daemon/core/$name" -- "$standard" '<xxhash\.h>' '"absl/[a-z_/]+\.h"' \
-    "\"daemon/core/($rooms)/[a-z_]+\\.h\"" "$contract"
+    "\"daemon/core/($rooms)/[a-z_/]+\\.h\"" "$contract"
 }
 room base
 room messages base
@@ -80,7 +80,7 @@ inner_room() {
     "the files on top depend on the rooms, not the rooms on them"
 }
 runtime_room() { inner_room daemon/runtime "attach config doctor log loop reach state surroundings" "$@"; }
-control_room() { inner_room daemon/control "base tls channel access peer mesh watch" "$@"; }
+control_room() { inner_room daemon/control "base tls channel access convert peer mesh watch" "$@"; }
 runtime_room surroundings
 runtime_room config
 runtime_room log surroundings
@@ -98,13 +98,13 @@ allow "daemon/mem" daemon/mem -- "$standard" '<[a-z_]+\.h>' '<(sys|linux)/[a-z_]
 
 # Nothing of the daemon: the client library is to use it too.
 allow "cuda" cuda -- "$standard" '<[a-z_]+\.h>' '<sys/[a-z_]+\.h>' '"absl/[a-z_/]+\.h"' \
-  '"cuda/[a-z_]+\.h"' "$contract"
+  '"cuda/[a-z_/]+\.h"' "$contract"
 
 # Only ucx/ knows UCX; the rest is built without it.
 allow "daemon/transport" daemon/transport -- "$standard" '<[a-z_]+\.h>' \
   '<(arpa|net|netinet|sys)/[a-z_]+\.h>' '<ucp/api/ucp\.h>' '<ucs/sys/string\.h>' \
   '<ucs/debug/(debug|log_def)\.h>' '<sanitizer/lsan_interface\.h>' '"absl/[a-z_/]+\.h"' \
-  "$core" '"daemon/(transport|transport/stream|transport/ucx)/[a-z_]+\.h"' '"cuda/(gpu_context|memory_copier|memory_region|remote_writes)\.h"' "$contract"
+  "$core" '"daemon/(transport|transport/stream|transport/ucx|transport/ucx/guards)/[a-z_]+\.h"' '"cuda/(gpu_context|memory_copier|memory_region|remote_writes)\.h"' "$contract"
 for file in daemon/transport/*.h daemon/transport/*.cc; do
   forbid "$file" "$file" '(<uc[pst]/|"daemon/transport/ucx/)' "UCX stays inside daemon/transport/ucx"
 done
@@ -118,8 +118,9 @@ control_room base
 control_room tls base
 control_room channel base tls
 control_room access base tls channel
-control_room peer base channel access
-control_room mesh base peer
+control_room convert base
+control_room peer base channel access convert
+control_room mesh base convert peer
 control_room watch base mesh
 
 # Asks the core by MeshSource, as control does.
@@ -135,15 +136,17 @@ client_room() {
 }
 client_room base
 client_room link
-client_room weights
+arithmetic='"cuda/arithmetic/[a-z_]+\.h"'  # what the CPU and the GPU compute alike
+client_room kernels "$arithmetic"
+client_room weights "$arithmetic" '"client/src/kernels/[a-z_]+\.h"'
 client_room course '"client/include/weightmesh/(course|saving)\.h"'
 client_room dealing
 client_room ranks '<netinet/in\.h>'
-client_room gpu '<cuda\.h>' '"client/src/weights/[a-z_]+\.h"' '"cuda/[a-z_]+\.h"'
+client_room gpu '<cuda\.h>' '"client/src/weights/[a-z_]+\.h"' '"cuda/[a-z_/]+\.h"'
 # Each of these may include only the rooms before it, and those above.
 global='"client/src/global/[a-z]+/[a-z_]+\.h"'
-client_room global "$global" '"client/src/(guards|weights)/[a-z_]+\.h"'
-client_room updater "$global" '"client/src/(guards|weights)/[a-z_]+\.h"'
+client_room global "$global" "$arithmetic" '"client/src/(guards|kernels|weights)/[a-z_]+\.h"'
+client_room updater "$global" "$arithmetic" '"client/src/(guards|kernels|weights)/[a-z_]+\.h"'
 for room in client/src/global client/src/updater; do
   forbid $room $room '<(chrono|ctime|thread|mutex|random)>' "time and threads stay outside"
 done
@@ -160,7 +163,7 @@ layers client/src/global format optimizer state exchange repair protocol
 layers client/src guards model transfer round entry replica consensus api
 allow "the client library" client/src client/include -- "$standard" '<[a-z_]+\.h>' \
   '<(sys|linux|netinet)/[a-z_]+\.h>' '[<"]weightmesh/(course|steering|types|weightmesh)\.(h|hpp)[>"]' '"(arguments|constants)\.h"' \
-  '"client/(src|src/[a-z]+|include/weightmesh)/[a-z_0-9]+\.(h|hpp)"' "$global" '"cuda/[a-z_]+\.h"' "$contract"
+  '"client/(src|src/[a-z]+|include/weightmesh)/[a-z_0-9]+\.(h|hpp)"' "$global" '"cuda/[a-z_/]+\.h"' "$contract"
 
 allow "an example (the public face only)" client/examples -- "$standard" '<[a-z_]+\.h>' \
   '<sys/[a-z_]+\.h>' '<CLI/CLI\.hpp>' '<torch/[a-z_/]+\.h>' '[<"](client/include/)?weightmesh/weightmesh\.(h|hpp)[>"]' \

@@ -12,7 +12,7 @@ bad=0
 complain() { printf '%s\n' "$1"; bad=$((bad + 1)); }
 
 "$nvcc" -std=c++17 -I. -cubin -arch=sm_90 --resource-usage --keep --keep-dir "$work" -o "$work/cubin" \
-  cuda/kernels.cu 2>"$work/report"
+  cuda/kernels/kernels.cu 2>"$work/report"
 sed -n "s/.*entry function '\(.*\)' for.*/\1/p; s/.*\(Used .* registers\).*/  \1/p; s/^ *\([0-9].*spill loads\)/  \1/p" \
   "$work/report"
 kernels=$(grep -c "entry function" "$work/report")

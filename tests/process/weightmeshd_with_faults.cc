@@ -7,7 +7,7 @@
 
 #include <utility>
 
-#include "daemon/transport/ucx/tcp_timeout.h"
+#include "daemon/transport/ucx/guards/tcp_timeout.h"
 #include "daemon/weightmeshd.h"
 #include "tests/process/fault_config.h"
 #include "tests/testing/environment.h"

@@ -27,7 +27,7 @@
 
 #include "daemon/core/base/check.h"
 #include "daemon/core/base/mutex.h"
-#include "daemon/transport/ucx/contain_ucx.h"
+#include "daemon/transport/ucx/guards/contain_ucx.h"
 #include "daemon/transport/ucx/ucx_transport.h"
 
 namespace weightmesh {

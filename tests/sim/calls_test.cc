@@ -21,7 +21,7 @@
 #include <vector>
 
 #include "absl/strings/str_cat.h"
-#include "daemon/core/run/consensus_decision.h"
+#include "daemon/core/consensus/consensus_decision.h"
 #include "tests/sim/trainers/calling_trainer.h"
 #include "tests/sim/world/simulator.h"
 

@@ -1,5 +1,5 @@
 // TcpGuard changes how sockets behave for UCX's TCP transport, and only on guarded threads.
-#include "daemon/transport/ucx/tcp_guard.h"
+#include "daemon/transport/ucx/guards/tcp_guard.h"
 
 #include <gtest/gtest.h>
 #include <sys/epoll.h>

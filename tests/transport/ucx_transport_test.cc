@@ -12,7 +12,7 @@
 #include <utility>
 #include <vector>
 
-#include "daemon/transport/ucx/locked_memory.h"
+#include "daemon/transport/ucx/guards/locked_memory.h"
 #include "daemon/transport/ucx/traits.h"
 #include "daemon/transport/ucx/ucx_defaults.h"
 #include "tests/transport/transport_node.h"

@@ -4,7 +4,7 @@
 #include <algorithm>
 #include <utility>
 
-#include "client/src/weights/kernels.h"
+#include "client/src/kernels/kernels.h"
 
 namespace weightmesh::client {
 namespace {

@@ -1,7 +1,7 @@
 // GpuCoder: runs the two passes of local_steps="auto" over weights x that are on a GPU, with the
-// kernels of cuda/update_kernels.h on the trainer's stream. g is the *global model* that all
-// replicas share, in host memory. An *apply* pass adds quantized *steps* to one *piece* (tile) of
-// x. An *encode* pass quantizes x - g of one piece. Quantized values are called *codes*.
+// kernels of cuda/kernels/update_kernels.h on the trainer's stream. g is the *global model* that
+// all replicas share, in host memory. An *apply* pass adds quantized *steps* to one *piece* (tile)
+// of x. An *encode* pass quantizes x - g of one piece. Quantized values are called *codes*.
 //
 // Passes are grouped into *batches*, and a batch is one copy to the GPU, two kernels, one copy
 // back, and one wait. The kernels reach g in one of three ways:

@@ -1,4 +1,4 @@
-// GpuProcessor: launches the kernels of cuda/kernels.cu on the trainer's stream.
+// GpuProcessor: launches the kernels of cuda/kernels/kernels.cu on the trainer's stream.
 //
 // Every call does the same: it copies a table of tensors and segments to the GPU, launches one
 // kernel for the whole model, copies the results back, and waits for the stream. So the number of

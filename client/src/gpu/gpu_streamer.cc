@@ -5,10 +5,10 @@
 // fragment in shared memory, the daemon fetches the peers' copies, and an *outer step* then moves
 // the weights to their average and, by momentum, a little beyond.
 //
-// This file launches the kernels of cuda/stream_publish.h and cuda/stream_apply.h on the trainer's
-// stream. They fill the tables of a StreamLedger, which makes the decisions on the host. Kernels
-// reach s and the shared memory in place. If the driver cannot page-lock those, they are *staged*:
-// the kernels work on copies of one fragment.
+// This file launches the kernels of cuda/kernels/stream_publish.h and cuda/kernels/stream_apply.h
+// on the trainer's stream. They fill the tables of a StreamLedger, which makes the decisions on the
+// host. Kernels reach s and the shared memory in place. If the driver cannot page-lock those, they
+// are *staged*: the kernels work on copies of one fragment.
 //
 // Terms:
 // - x is the trainer's weights, y the fragment as it was published, and s the *outer buffer*: the
@@ -37,7 +37,7 @@
 #include "client/src/gpu/gpu_tables.h"
 #include "client/src/gpu/queued_work.h"
 #include "client/src/weights/stream_ledger.h"
-#include "cuda/stream_call.h"
+#include "cuda/kernels/stream_call.h"
 
 namespace weightmesh::client {
 namespace {

@@ -13,8 +13,8 @@
 
 #include "client/src/base/caller_struct.h"
 #include "client/src/base/version.h"
+#include "client/src/kernels/kernels.h"
 #include "client/src/model/tensor_plan.h"
-#include "client/src/weights/kernels.h"
 #include "proto/automatic_segments.h"
 #include "proto/control_page.h"
 #include "proto/global_settings.h"

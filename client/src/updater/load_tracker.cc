@@ -31,7 +31,7 @@
 #include <map>
 #include <utility>
 
-#include "client/src/weights/code_kernels.h"
+#include "client/src/kernels/code_kernels.h"
 
 namespace weightmesh::client::global {
 namespace {

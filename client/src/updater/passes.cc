@@ -22,7 +22,7 @@
 
 #include <cstring>
 
-#include "client/src/weights/code_kernels.h"
+#include "client/src/kernels/code_kernels.h"
 #include "proto/invariant.h"
 
 namespace weightmesh::client::global {

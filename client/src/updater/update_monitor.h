@@ -18,7 +18,7 @@
 #include <vector>
 
 #include "client/src/updater/sum_tree.h"
-#include "proto/update_passes.h"
+#include "cuda/arithmetic/update_passes.h"
 
 namespace weightmesh::client::global {
 

@@ -3,7 +3,8 @@
 //
 // Every replica keeps a copy g of one shared *global model*. An *encode* pass quantizes the
 // weights' difference from g, which is the replica's update. An *apply* pass adds the *outer
-// steps*, which are the averaged updates of all replicas, to the weights (proto/update_passes.h).
+// steps*, which are the averaged updates of all replicas, to the weights
+// (cuda/arithmetic/update_passes.h).
 //
 // Only the weights are on the trainer's device. The quantized values and g are in host memory, and
 // g already contains all outer steps. A GPU coder may cache g, and an apply pass with
@@ -13,7 +14,7 @@
 #include <span>
 
 #include "client/src/weights/processor.h"
-#include "proto/update_passes.h"
+#include "cuda/arithmetic/update_passes.h"
 
 namespace weightmesh::client {
 

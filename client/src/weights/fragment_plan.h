@@ -17,7 +17,7 @@
 #include <vector>
 
 #include "client/src/weights/streamer.h"
-#include "proto/stream_step.h"
+#include "cuda/arithmetic/stream_step.h"
 
 namespace weightmesh::client {
 

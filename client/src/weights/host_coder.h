@@ -9,7 +9,7 @@
 #include <algorithm>
 #include <vector>
 
-#include "client/src/weights/code_kernels.h"
+#include "client/src/kernels/code_kernels.h"
 #include "client/src/weights/coder.h"
 #include "client/src/weights/mix_pool.h"
 

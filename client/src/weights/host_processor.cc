@@ -4,9 +4,9 @@
 #include <algorithm>
 #include <cstring>
 
+#include "client/src/kernels/kernels.h"
 #include "client/src/weights/host_coder.h"
 #include "client/src/weights/host_streamer.h"
-#include "client/src/weights/kernels.h"
 
 namespace weightmesh::client {
 

@@ -8,7 +8,7 @@
 
 #include <memory>
 
-#include "client/src/weights/kernels.h"
+#include "client/src/kernels/kernels.h"
 #include "client/src/weights/mix_pool.h"
 #include "client/src/weights/streamer.h"
 

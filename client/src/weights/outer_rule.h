@@ -17,7 +17,7 @@
 
 #include "client/src/weights/change_watch.h"
 #include "client/src/weights/overshoot_watch.h"
-#include "proto/stream_step.h"
+#include "cuda/arithmetic/stream_step.h"
 
 namespace weightmesh::client {
 

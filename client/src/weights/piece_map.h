@@ -6,8 +6,8 @@
 #include <span>
 #include <vector>
 
+#include "cuda/arithmetic/block_table.h"
 #include "proto/arena_layout.h"
-#include "proto/block_table.h"
 
 namespace weightmesh::client {
 

@@ -9,7 +9,7 @@
 #include <cstring>
 #include <vector>
 
-#include "client/src/weights/kernels.h"
+#include "client/src/kernels/kernels.h"
 #include "client/src/weights/piece_map.h"
 #include "proto/arena_layout.h"
 #include "proto/outcome.h"

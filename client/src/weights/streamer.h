@@ -13,7 +13,8 @@
 //
 // The first form of x discards the steps taken since the publish, and the second keeps them. There
 // are three exceptions:
-// - Pruned weights stay 0, and OuterStep can set bounds (see StepWeight in proto/stream_step.h).
+// - Pruned weights stay 0, and OuterStep can set bounds (see StepWeight in
+// cuda/arithmetic/stream_step.h).
 // - A replica on a slow link takes part in only 1 of 2^h rounds, and h is its number of *halvings*.
 //   One with many is *distant*. The step towards it is large and coarsely rounded, and would do
 //   harm as momentum. So in data exchanged with it, s += w - y comes first.
@@ -28,8 +29,8 @@
 
 #include "client/src/base/status.h"
 #include "client/src/weights/processor.h"
+#include "cuda/arithmetic/stream_step.h"
 #include "proto/arena_layout.h"
-#include "proto/stream_step.h"
 
 namespace weightmesh::client {
 

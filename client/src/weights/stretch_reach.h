@@ -11,7 +11,7 @@
 //   drift  the moves of the rounds since a peer's values last arrived
 //
 // Peers at other sites and peers on slow links are met less often and are further away, so each of
-// those groups has its own `seen`. proto/modulo_wire.h gives the reasons for the factors.
+// those groups has its own `seen`. cuda/arithmetic/modulo_wire.h gives the reasons for the factors.
 //
 // A stretch is sent in *ranges* that each have one header. Decoding a peer's range ends with one of
 // these verdicts: kAbsent (it has not arrived), kMixed (it was averaged in), kOnlyRounding (it
@@ -23,7 +23,7 @@
 #include <cstdint>
 
 #include "client/src/weights/processor.h"
-#include "proto/stream_step.h"
+#include "cuda/arithmetic/stream_step.h"
 
 namespace weightmesh::client {
 

@@ -7,7 +7,7 @@
 #include <algorithm>
 #include <cstring>
 
-#include "client/src/weights/kernels.h"
+#include "client/src/kernels/kernels.h"
 #include "proto/arena_layout.h"
 
 namespace weightmesh::client {

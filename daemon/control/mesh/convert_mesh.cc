@@ -8,8 +8,8 @@
 #include "absl/container/flat_hash_map.h"
 #include "absl/strings/str_cat.h"
 #include "daemon/control/base/message_limits.h"
-#include "daemon/control/peer/convert_peer.h"
-#include "daemon/control/peer/convert_steering.h"
+#include "daemon/control/convert/convert_peer.h"
+#include "daemon/control/convert/convert_steering.h"
 #include "daemon/core/base/clean_text.h"
 
 namespace weightmesh {

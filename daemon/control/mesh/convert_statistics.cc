@@ -1,8 +1,8 @@
 // Converts the statistics of replicas for MeshService.
 #include <algorithm>
 
+#include "daemon/control/convert/convert_peer.h"
 #include "daemon/control/mesh/convert_mesh.h"
-#include "daemon/control/peer/convert_peer.h"
 #include "daemon/core/base/clean_text.h"
 #include "proto/control_page.h"
 

@@ -21,9 +21,9 @@
 #include "daemon/control/access/tls_port.h"
 #include "daemon/control/base/message_limits.h"
 #include "daemon/control/channel/connection_failure.h"
-#include "daemon/control/peer/convert_links.h"
+#include "daemon/control/convert/convert_links.h"
+#include "daemon/control/convert/protocol_version.h"
 #include "daemon/control/peer/pipe_call.h"
-#include "daemon/control/peer/protocol_version.h"
 #include "daemon/core/base/clean_text.h"
 
 namespace weightmesh {

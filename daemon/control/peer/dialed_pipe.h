@@ -10,7 +10,7 @@
 #include <memory>
 
 #include "daemon/control/access/gatekeeper.h"
-#include "daemon/control/peer/pipe_handler.h"
+#include "daemon/control/convert/pipe_handler.h"
 #include "proto/weightmesh/v1/peer.grpc.pb.h"
 
 namespace weightmesh {

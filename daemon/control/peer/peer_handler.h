@@ -6,9 +6,9 @@
 #include <string>
 
 #include "absl/status/statusor.h"
-#include "daemon/control/peer/indirect_probe.h"
-#include "daemon/control/peer/link_offer.h"
-#include "daemon/control/peer/schema_part.h"
+#include "daemon/control/convert/indirect_probe.h"
+#include "daemon/control/convert/link_offer.h"
+#include "daemon/control/convert/schema_part.h"
 #include "daemon/core/messages/sync_message.h"
 #include "proto/weightmesh/v1/peer.pb.h"
 

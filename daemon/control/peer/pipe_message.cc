@@ -21,7 +21,7 @@
 #include <utility>
 
 #include "daemon/control/base/message_limits.h"
-#include "daemon/control/peer/convert_links.h"
+#include "daemon/control/convert/convert_links.h"
 
 namespace weightmesh {
 namespace {

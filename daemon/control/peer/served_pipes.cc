@@ -14,7 +14,7 @@
 #include "absl/time/clock.h"
 #include "daemon/control/access/tls_port.h"
 #include "daemon/control/base/unary_reply.h"
-#include "daemon/control/peer/convert_links.h"
+#include "daemon/control/convert/convert_links.h"
 #include "daemon/control/peer/pipe_call.h"
 
 namespace weightmesh {

@@ -9,7 +9,7 @@
 #include <vector>
 
 #include "daemon/control/access/gatekeeper.h"
-#include "daemon/control/peer/pipe_handler.h"
+#include "daemon/control/convert/pipe_handler.h"
 #include "daemon/core/base/mutex.h"
 #include "proto/weightmesh/v1/peer.grpc.pb.h"
 

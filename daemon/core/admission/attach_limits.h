@@ -8,7 +8,7 @@
 #include <cstdint>
 #include <string>
 
-#include "daemon/core/node/node_core.h"
+#include "daemon/core/context/core_options.h"
 #include "daemon/core/run/run.h"
 
 namespace weightmesh {

@@ -9,16 +9,16 @@
 #include <string>
 
 #include "absl/strings/string_view.h"
+#include "daemon/core/admission/ended_runs.h"
 #include "daemon/core/admission/founding.h"
 #include "daemon/core/admission/joining.h"
 #include "daemon/core/admission/start_gate.h"
+#include "daemon/core/context/core_options.h"
+#include "daemon/core/context/node_context.h"
 #include "daemon/core/messages/events.h"
-#include "daemon/core/node/node_context.h"
-#include "daemon/core/node/node_core.h"
 #include "daemon/core/replica/awaited_arenas.h"
 #include "daemon/core/replica/local_replicas.h"
 #include "daemon/core/run/run_table.h"
-#include "daemon/core/sync/ended_runs.h"
 
 namespace weightmesh {
 

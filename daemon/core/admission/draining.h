@@ -10,8 +10,8 @@
 #include "absl/time/time.h"
 #include "daemon/core/admission/attaching.h"
 #include "daemon/core/admission/founding.h"
+#include "daemon/core/context/node_context.h"
 #include "daemon/core/messages/events.h"
-#include "daemon/core/node/node_context.h"
 #include "daemon/core/replica/local_replicas.h"
 
 namespace weightmesh {

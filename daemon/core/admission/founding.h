@@ -9,9 +9,9 @@
 #include <vector>
 
 #include "daemon/core/admission/start_gate.h"
+#include "daemon/core/context/node_context.h"
 #include "daemon/core/job/job.h"
 #include "daemon/core/messages/actions.h"
-#include "daemon/core/node/node_context.h"
 #include "daemon/core/replica/local_replicas.h"
 #include "daemon/core/run/run_table.h"
 

@@ -1,10 +1,10 @@
 // What a trainer is told whose model or settings differ from those of its run; core thread.
 #pragma once
 
+#include "daemon/core/context/node_context.h"
 #include "daemon/core/messages/actions.h"
 #include "daemon/core/messages/events.h"
 #include "daemon/core/messages/run_config.h"
-#include "daemon/core/node/node_context.h"
 #include "daemon/core/run/run.h"
 
 namespace weightmesh {

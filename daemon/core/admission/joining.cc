@@ -6,7 +6,7 @@
 #include "absl/strings/str_cat.h"
 #include "daemon/core/admission/attach_limits.h"
 #include "daemon/core/admission/founding_mismatch.h"
-#include "daemon/core/sync/split_brain.h"
+#include "daemon/core/admission/split_brain.h"
 
 namespace weightmesh {
 

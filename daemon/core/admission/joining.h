@@ -6,9 +6,9 @@
 
 #include <optional>
 
+#include "daemon/core/context/node_context.h"
 #include "daemon/core/messages/actions.h"
 #include "daemon/core/messages/events.h"
-#include "daemon/core/node/node_context.h"
 #include "daemon/core/replica/local_replicas.h"
 #include "daemon/core/run/run_table.h"
 #include "daemon/core/transfer/transfer_table.h"

@@ -6,7 +6,7 @@
 #pragma once
 
 #include "absl/time/time.h"
-#include "daemon/core/node/node_context.h"
+#include "daemon/core/context/node_context.h"
 #include "daemon/core/replica/local_replicas.h"
 #include "daemon/core/run/run.h"
 

@@ -13,9 +13,9 @@
 #include <optional>
 #include <string>
 
-#include "daemon/core/collective/script_state.h"
+#include "daemon/core/collective/link/script_state.h"
+#include "daemon/core/context/node_context.h"
 #include "daemon/core/messages/events.h"
-#include "daemon/core/node/node_context.h"
 
 namespace weightmesh::collective {
 

@@ -12,7 +12,7 @@
 #include <set>
 #include <vector>
 
-#include "daemon/core/collective/reliable_sender.h"
+#include "daemon/core/collective/link/reliable_sender.h"
 
 namespace weightmesh::collective {
 

@@ -7,9 +7,10 @@
 // is in a *meeting*: it waits for the daemon to name the next round.
 //
 // 1. Wait (kReady). Each caller announces that it is ready, and waits for the others as
-//    core/run/consensus_decision.h decides. Meanwhile it is idle in the rounds of those that still
-//    train: it pulls nothing, and they do not read it.
-// 2. Reduce (kAveraging). The members run the rounds of a reduction *tree* (core/run/exact_tree.h).
+//    core/consensus/consensus_decision.h decides. Meanwhile it is idle in the rounds of those that
+//    still train: it pulls nothing, and they do not read it.
+// 2. Reduce (kAveraging). The members run the rounds of a reduction *tree*
+// (core/consensus/exact_tree.h).
 //    Outdated weights are left out of the mean. A *barrier*, in which no weights need to move, has
 //    one round without pulls instead.
 // 3. Vote (kVoted). Each member announces a hash of its weights, and waits until all others have
@@ -20,9 +21,9 @@
 // ones at all times, so a replica may die at any moment.
 //
 // If the tree fails again and again, or weights are unusable, a replica *withdraws*, and the others
-// follow it. Agreement (core/run/agreement.h) then ends the consensus by gossip, which is slower.
-// If a caller asks for all replicas, the tree needs them all, and its
-// first failure leads to gossip.
+// follow it. Agreement (core/consensus/agreement.h) then ends the consensus by gossip, which is
+// slower. If a caller asks for all replicas, the tree needs them all, and its first failure leads
+// to gossip.
 //
 // The owner calls Begin for the trainer's first meeting of a consensus, and Meet for each later
 // one. Each round brings Publish and then Mixed. Decide runs on news and on a timer. A meeting
@@ -38,12 +39,12 @@
 #include "absl/strings/string_view.h"
 #include "absl/time/time.h"
 #include "absl/types/span.h"
+#include "daemon/core/consensus/agreement.h"
+#include "daemon/core/consensus/consensus_decision.h"
+#include "daemon/core/consensus/exact_tree.h"
 #include "daemon/core/messages/events.h"
 #include "daemon/core/round/round_plan.h"
 #include "daemon/core/round/step_context.h"
-#include "daemon/core/run/agreement.h"
-#include "daemon/core/run/consensus_decision.h"
-#include "daemon/core/run/exact_tree.h"
 #include "daemon/core/run/run.h"
 
 namespace weightmesh {

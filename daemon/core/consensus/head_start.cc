@@ -23,7 +23,7 @@
 #include <utility>
 #include <vector>
 
-#include "daemon/core/run/consensus_decision.h"
+#include "daemon/core/consensus/consensus_decision.h"
 
 namespace weightmesh {
 namespace {

@@ -21,10 +21,10 @@
 #include <cstdint>
 #include <optional>
 
+#include "daemon/core/consensus/consensus_decision.h"
 #include "daemon/core/consensus/head_start.h"
 #include "daemon/core/consensus/overrun.h"
 #include "daemon/core/round/step_context.h"
-#include "daemon/core/run/consensus_decision.h"
 #include "daemon/core/run/run.h"
 #include "daemon/core/run/standstill_watch.h"
 

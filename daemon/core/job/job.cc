@@ -23,7 +23,7 @@
 #include <algorithm>
 #include <utility>
 
-#include "daemon/core/steering/orders.h"
+#include "daemon/core/job/orders.h"
 
 namespace weightmesh {
 namespace {

@@ -29,9 +29,9 @@
 
 #include "absl/time/time.h"
 #include "daemon/core/collective/local_members.h"
+#include "daemon/core/context/node_context.h"
 #include "daemon/core/job/replicated_job_record.h"
 #include "daemon/core/messages/job_record.h"
-#include "daemon/core/node/node_context.h"
 #include "daemon/core/run/run_table.h"
 
 namespace weightmesh {

@@ -14,10 +14,10 @@
 #include <cstdint>
 #include <vector>
 
+#include "daemon/core/context/node_context.h"
 #include "daemon/core/mail/lanes.h"
 #include "daemon/core/mail/mail_receiver.h"
 #include "daemon/core/mail/mail_sender.h"
-#include "daemon/core/node/node_context.h"
 #include "daemon/core/replica/local_replica.h"
 #include "proto/mail.h"
 

@@ -11,8 +11,8 @@
 #include <set>
 #include <vector>
 
+#include "daemon/core/context/node_context.h"
 #include "daemon/core/mail/lanes.h"
-#include "daemon/core/node/node_context.h"
 #include "daemon/core/replica/local_replica.h"
 #include "proto/mail.h"
 

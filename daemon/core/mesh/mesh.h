@@ -26,7 +26,7 @@
 #include "daemon/core/mesh/last_members.h"
 #include "daemon/core/mesh/membership.h"
 #include "daemon/core/mesh/node_identity.h"
-#include "daemon/core/mesh/swim.h"
+#include "daemon/core/mesh/swim/swim.h"
 #include "daemon/core/mesh/unread_reports.h"
 #include "daemon/core/messages/actions.h"
 #include "daemon/core/messages/events.h"

@@ -3,7 +3,7 @@
 // for it one by one, so the daemons must work out who has called and who is worth waiting for.
 //
 // It travels in each *sync*, the status message that daemons send each other, and
-// core/run/consensus_decision.h evaluates it. Plain data.
+// core/consensus/consensus_decision.h evaluates it. Plain data.
 #pragma once
 
 #include <cstdint>

@@ -94,7 +94,7 @@ struct CaughtUp {
   AttachId attach{};
 };
 // The trainer publishes `round` next. From this round on it exchanges without training, until all
-// replicas agree within `distance` (core/run/agreement.h).
+// replicas agree within `distance` (core/consensus/agreement.h).
 struct AgreementWanted {
   AttachId attach{};
   Round round{};

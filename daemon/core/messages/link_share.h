@@ -2,8 +2,8 @@
 // rates that justify it. Such a replica would delay every round, so it sits out some exchanges. The
 // fraction in which it takes part is its *share*.
 //
-// Its daemon chooses the share (core/run/share_rule.h), and sends this struct to the other daemons,
-// which need it to compute the same schedule. Plain data, which mirrors link_share.proto.
+// Its daemon chooses the share (core/run/links/share_rule.h), and sends this struct to the other
+// daemons, which need it to compute the same schedule. Plain data, which mirrors link_share.proto.
 #pragma once
 
 #include <cstdint>

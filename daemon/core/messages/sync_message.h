@@ -72,9 +72,9 @@ struct ReplicaInfo {
   // until before left_at (kNoRound: no end is known).
   Round active_from{};
   Round left_at{};
-  // For a replica that exchanges without training until all agree (core/run/agreement.h): a round
-  // after which it was near enough to the others, and the round after which it may stop. kNoRound:
-  // it is not near enough yet.
+  // For a replica that exchanges without training until all agree (core/consensus/agreement.h): a
+  // round after which it was near enough to the others, and the round after which it may stop.
+  // kNoRound: it is not near enough yet.
   Round content_at{};
   Round stops_after{};
   double consensus_distance = 0;  // its estimate of (1/n)·Σ‖xᵢ − x̄‖² at that time

@@ -11,7 +11,7 @@
 #include <optional>
 
 #include "absl/time/time.h"
-#include "daemon/core/collective/script_state.h"
+#include "daemon/core/collective/link/script_state.h"
 #include "daemon/core/messages/pace.h"
 
 namespace weightmesh {

@@ -9,7 +9,7 @@
 #include <vector>
 
 #include "absl/time/time.h"
-#include "daemon/core/collective/script_state.h"
+#include "daemon/core/collective/link/script_state.h"
 #include "daemon/core/messages/pace.h"
 #include "daemon/core/messages/statistics.h"
 #include "daemon/core/run/run.h"

@@ -11,9 +11,9 @@
 #include <vector>
 
 #include "daemon/core/collective/local_members.h"
+#include "daemon/core/context/node_context.h"
 #include "daemon/core/messages/progress.h"
 #include "daemon/core/messages/snapshot.h"
-#include "daemon/core/node/node_context.h"
 #include "daemon/core/progress/incident_log.h"
 #include "daemon/core/progress/link_load_meter.h"
 #include "daemon/core/progress/loss_history.h"

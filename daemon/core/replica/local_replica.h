@@ -11,6 +11,7 @@
 #include <vector>
 
 #include "absl/time/time.h"
+#include "daemon/core/consensus/agreement.h"
 #include "daemon/core/consensus/exact_agreement.h"
 #include "daemon/core/consensus/partition_watch.h"
 #include "daemon/core/consensus/staleness_tracker.h"
@@ -20,7 +21,6 @@
 #include "daemon/core/round/gossip_planner.h"
 #include "daemon/core/round/round_plan.h"
 #include "daemon/core/round/step_context.h"
-#include "daemon/core/run/agreement.h"
 #include "daemon/core/run/run.h"
 #include "daemon/core/run/standstill_watch.h"
 #include "daemon/core/sink/replica_sink.h"

@@ -19,8 +19,8 @@
 #include "daemon/core/messages/sync_message.h"
 #include "daemon/core/run/founding_guard.h"
 #include "daemon/core/run/heal_watch.h"
+#include "daemon/core/run/links/share_rule.h"
 #include "daemon/core/run/schedule.h"
-#include "daemon/core/run/share_rule.h"
 #include "daemon/core/run/view.h"
 #include "proto/census.h"
 #include "proto/source_site.h"
@@ -236,7 +236,7 @@ class Run {
   std::optional<absl::Time> awaits_links_until;
   // The time since which no replica of the run lives; EndedRuns forgets the run some time after it.
   std::optional<absl::Time> ended_at;
-  // When this node gave the run up for another one of its name (core/sync/split_brain.h).
+  // When this node gave the run up for another one of its name (core/admission/split_brain.h).
   std::optional<absl::Time> yielded_at;
 
  private:

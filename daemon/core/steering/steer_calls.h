@@ -18,7 +18,7 @@
 #include "absl/status/status.h"
 #include "absl/status/statusor.h"
 #include "absl/time/time.h"
-#include "daemon/core/node/node_context.h"
+#include "daemon/core/context/node_context.h"
 #include "daemon/core/run/run_table.h"
 #include "daemon/core/steering/machine_names.h"
 #include "daemon/core/steering/steering.h"

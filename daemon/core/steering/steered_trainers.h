@@ -17,9 +17,9 @@
 
 #include "absl/functional/function_ref.h"
 #include "absl/time/time.h"
-#include "daemon/core/node/node_context.h"
+#include "daemon/core/context/node_context.h"
+#include "daemon/core/job/orders.h"
 #include "daemon/core/replica/local_replicas.h"
-#include "daemon/core/steering/orders.h"
 #include "proto/steering.h"
 
 namespace weightmesh {

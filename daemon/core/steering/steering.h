@@ -19,10 +19,10 @@
 
 #include "absl/time/time.h"
 #include "daemon/core/admission/draining.h"
+#include "daemon/core/context/node_context.h"
 #include "daemon/core/job/job.h"
-#include "daemon/core/node/node_context.h"
+#include "daemon/core/job/orders.h"
 #include "daemon/core/steering/evictions.h"
-#include "daemon/core/steering/orders.h"
 #include "daemon/core/steering/steered_trainers.h"
 
 namespace weightmesh {

@@ -5,8 +5,8 @@
 // later rounds.
 #pragma once
 
+#include "daemon/core/context/node_context.h"
 #include "daemon/core/messages/sync_message.h"
-#include "daemon/core/node/node_context.h"
 #include "daemon/core/replica/local_replicas.h"
 #include "daemon/core/run/run_table.h"
 

@@ -2,15 +2,15 @@
 // newest round; core thread.
 #pragma once
 
+#include "daemon/core/admission/ended_runs.h"
 #include "daemon/core/admission/founding.h"
+#include "daemon/core/admission/namesakes.h"
+#include "daemon/core/admission/split_brain.h"
 #include "daemon/core/admission/start_gate.h"
+#include "daemon/core/context/node_context.h"
 #include "daemon/core/messages/sync_message.h"
-#include "daemon/core/node/node_context.h"
 #include "daemon/core/replica/local_replicas.h"
 #include "daemon/core/run/run_table.h"
-#include "daemon/core/sync/ended_runs.h"
-#include "daemon/core/sync/namesakes.h"
-#include "daemon/core/sync/split_brain.h"
 
 namespace weightmesh {
 

@@ -3,11 +3,11 @@
 
 #include <vector>
 
+#include "daemon/core/admission/ended_runs.h"
+#include "daemon/core/context/node_context.h"
 #include "daemon/core/messages/sync_message.h"
-#include "daemon/core/node/node_context.h"
 #include "daemon/core/replica/local_replicas.h"
 #include "daemon/core/run/run_table.h"
-#include "daemon/core/sync/ended_runs.h"
 
 namespace weightmesh {
 

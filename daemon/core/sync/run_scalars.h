@@ -7,9 +7,9 @@
 
 #include <vector>
 
+#include "daemon/core/context/node_context.h"
 #include "daemon/core/messages/events.h"
 #include "daemon/core/messages/scalars.h"
-#include "daemon/core/node/node_context.h"
 #include "daemon/core/replica/local_replicas.h"
 #include "daemon/core/run/run.h"
 

@@ -28,7 +28,7 @@
 #include <set>
 
 #include "absl/time/time.h"
-#include "daemon/core/node/node_context.h"
+#include "daemon/core/context/node_context.h"
 #include "daemon/core/transfer/chain.h"
 
 namespace weightmesh {

@@ -8,7 +8,7 @@
 
 #include "absl/status/statusor.h"
 #include "absl/time/time.h"
-#include "daemon/control/peer/schema_part.h"
+#include "daemon/control/convert/schema_part.h"
 #include "daemon/core/base/ids.h"
 #include "daemon/mem/schema.h"
 

@@ -13,7 +13,7 @@
 #include "daemon/control/base/address.h"
 #include "daemon/core/base/clean_text.h"
 #include "daemon/core/mesh/membership.h"
-#include "daemon/core/mesh/swim_policy.h"
+#include "daemon/core/mesh/swim/swim_policy.h"
 #include "daemon/core/messages/data_path.h"
 #include "daemon/core/messages/sync_message.h"
 #include "daemon/transport/port_range.h"

@@ -13,7 +13,7 @@
 #include "absl/time/clock.h"
 #include "daemon/control/base/message_limits.h"
 #include "daemon/control/channel/connection_failure.h"
-#include "daemon/control/peer/convert_peer.h"
+#include "daemon/control/convert/convert_peer.h"
 #include "daemon/core/base/clean_text.h"
 #include "daemon/runtime/doctor/machine.h"
 #include "daemon/runtime/reach/lost_packets.h"

@@ -22,7 +22,7 @@
 #include "daemon/control/tls/token.h"
 #include "daemon/mem/arena_budget.h"
 #include "daemon/mem/file_descriptor.h"
-#include "daemon/transport/ucx/locked_memory.h"
+#include "daemon/transport/ucx/guards/locked_memory.h"
 #include "daemon/transport/ucx/network_device.h"
 
 namespace weightmesh {

@@ -10,7 +10,7 @@
 #include <vector>
 
 #include "absl/status/status.h"
-#include "daemon/control/peer/link_offer.h"
+#include "daemon/control/convert/link_offer.h"
 #include "daemon/core/messages/events.h"
 #include "daemon/runtime/loop/data_events.h"
 #include "daemon/runtime/loop/executor.h"

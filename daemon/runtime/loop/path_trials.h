@@ -22,7 +22,7 @@
 
 #include "absl/container/flat_hash_map.h"
 #include "absl/status/statusor.h"
-#include "daemon/control/peer/link_offer.h"
+#include "daemon/control/convert/link_offer.h"
 #include "daemon/core/messages/events.h"
 #include "daemon/core/paths/path_choice.h"
 #include "daemon/runtime/loop/timer.h"

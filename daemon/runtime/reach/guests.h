@@ -12,7 +12,7 @@
 
 #include "absl/status/statusor.h"
 #include "absl/time/time.h"
-#include "daemon/control/peer/pipe_handler.h"
+#include "daemon/control/convert/pipe_handler.h"
 #include "daemon/core/paths/routes.h"
 #include "daemon/runtime/reach/splicer.h"
 

@@ -10,7 +10,7 @@
 #include <functional>
 #include <string>
 
-#include "daemon/control/peer/link_offer.h"
+#include "daemon/control/convert/link_offer.h"
 #include "daemon/runtime/loop/path_trials.h"
 #include "daemon/runtime/reach/port_trials.h"
 #include "daemon/runtime/reach/router.h"

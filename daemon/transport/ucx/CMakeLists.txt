@@ -1,25 +1,25 @@
 # The transport over UCX; no other folder uses UCX.
 add_library(weightmesh_transport_ucx STATIC
-  contain_ucx.cc
+  guards/contain_ucx.cc
   data_port.cc
   data_thread.cc
   endpoint.cc
   frames.cc
   links.cc
-  locked_memory.cc
+  guards/locked_memory.cc
   network_choice.cc
   network_device.cc
   path_report.cc
   pushes.cc
-  route_guard.cc
-  tcp_guard.cc
+  guards/route_guard.cc
+  guards/tcp_guard.cc
   traits.cc
   ucx_defaults.cc
   ucx_settings.cc
   ucx_transport.cc
   ucx_worker.cc
   wanted_devices.cc
-  wireup_guard.cc
+  guards/wireup_guard.cc
 )
 target_link_libraries(weightmesh_transport_ucx
   PUBLIC weightmesh_transport

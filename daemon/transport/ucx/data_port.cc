@@ -17,7 +17,7 @@
 #include "absl/algorithm/container.h"
 #include "absl/strings/str_cat.h"
 #include "absl/strings/str_split.h"
-#include "daemon/transport/ucx/tcp_timeout.h"
+#include "daemon/transport/ucx/guards/tcp_timeout.h"
 
 namespace weightmesh {
 namespace {

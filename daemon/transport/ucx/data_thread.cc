@@ -9,8 +9,8 @@
 
 #include "absl/strings/str_cat.h"
 #include "daemon/core/base/check.h"
+#include "daemon/transport/ucx/guards/tcp_guard.h"
 #include "daemon/transport/ucx/network_device.h"
-#include "daemon/transport/ucx/tcp_guard.h"
 
 namespace weightmesh {
 namespace {

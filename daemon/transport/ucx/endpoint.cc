@@ -3,8 +3,8 @@
 
 #include <utility>
 
-#include "daemon/transport/ucx/contain_ucx.h"
-#include "daemon/transport/ucx/printed_by_ucx.h"
+#include "daemon/transport/ucx/guards/contain_ucx.h"
+#include "daemon/transport/ucx/guards/printed_by_ucx.h"
 
 namespace weightmesh {
 namespace {

@@ -8,7 +8,7 @@
 #include "absl/strings/str_cat.h"
 #include "absl/strings/str_split.h"
 #include "absl/strings/strip.h"
-#include "daemon/transport/ucx/printed_by_ucx.h"
+#include "daemon/transport/ucx/guards/printed_by_ucx.h"
 
 namespace weightmesh {
 

@@ -13,7 +13,7 @@
 #include "daemon/transport/ucx/command_queue.h"
 #include "daemon/transport/ucx/data_port.h"
 #include "daemon/transport/ucx/data_thread.h"
-#include "daemon/transport/ucx/locked_memory.h"
+#include "daemon/transport/ucx/guards/locked_memory.h"
 #include "daemon/transport/ucx/network_choice.h"
 #include "daemon/transport/ucx/network_device.h"
 #include "daemon/transport/ucx/traits.h"

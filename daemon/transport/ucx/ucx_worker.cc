@@ -16,15 +16,15 @@
 #include "absl/strings/str_cat.h"
 #include "daemon/core/base/check.h"
 #include "daemon/core/base/hash.h"
-#include "daemon/transport/ucx/contain_ucx.h"
 #include "daemon/transport/ucx/data_port.h"
+#include "daemon/transport/ucx/guards/contain_ucx.h"
+#include "daemon/transport/ucx/guards/printed_by_ucx.h"
+#include "daemon/transport/ucx/guards/route_guard.h"
+#include "daemon/transport/ucx/guards/wireup_guard.h"
 #include "daemon/transport/ucx/network_choice.h"
 #include "daemon/transport/ucx/network_device.h"
-#include "daemon/transport/ucx/printed_by_ucx.h"
-#include "daemon/transport/ucx/route_guard.h"
 #include "daemon/transport/ucx/ucx_defaults.h"
 #include "daemon/transport/ucx/wanted_devices.h"
-#include "daemon/transport/ucx/wireup_guard.h"
 
 namespace weightmesh {
 namespace {

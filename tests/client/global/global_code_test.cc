@@ -23,8 +23,8 @@
 #include "client/src/global/optimizer/vector_math.h"
 #include "client/src/global/protocol/rate_cap.h"
 #include "client/src/global/state/global_model.h"
-#include "client/src/weights/code_kernels.h"
-#include "client/src/weights/kernels.h"
+#include "client/src/kernels/code_kernels.h"
+#include "client/src/kernels/kernels.h"
 
 namespace weightmesh::client::global {
 namespace {

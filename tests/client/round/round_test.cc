@@ -11,7 +11,7 @@
 #include <thread>
 
 #include "client/include/weightmesh/weightmesh.h"
-#include "client/src/weights/kernels.h"
+#include "client/src/kernels/kernels.h"
 #include "tests/client/fake_daemon.h"
 #include "tests/client/test_model.h"
 

@@ -1,6 +1,6 @@
-// The loops of client/src/weights/kernels.h: equal bits on every CPU target, bf16 rounding, and the
+// The loops of client/src/kernels/kernels.h: equal bits on every CPU target, bf16 rounding, and the
 // delta form.
-#include "client/src/weights/kernels.h"
+#include "client/src/kernels/kernels.h"
 
 #include <gtest/gtest.h>
 

@@ -1,13 +1,13 @@
-// Tests the wire formats mod8 and mod4 (proto/modulo_wire.h), which send only the low bits of each
-// weight: their bytes, their quantization units, and the checksum that shows when a peer is too far
-// away to decode them.
+// Tests the wire formats mod8 and mod4 (cuda/arithmetic/modulo_wire.h), which send only the low
+// bits of each weight: their bytes, their quantization units, and the checksum that shows when a
+// peer is too far away to decode them.
 //
 // The receiver (*reader*) infers the high bits from its own weights. That works while the two
 // differ by less than the *reach*, half of the *period* after which the codes repeat. A *range* is
 // a run of up to 2,048 weights with one quantization step, its *unit*. A *whole* is a weight in
 // units, rounded to an integer. A range's *check* sums the high bits of its wholes, each times a
 // *key*. A wrong guess is a *miss*, and such a range must not be averaged (*mixed*).
-#include "proto/modulo_wire.h"
+#include "cuda/arithmetic/modulo_wire.h"
 
 #include <gtest/gtest.h>
 

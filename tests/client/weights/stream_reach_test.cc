@@ -1,6 +1,6 @@
 // Tests how the wire formats mod8 and mod4 adapt their *reach*, the distance within which a peer
-// can decode a weight from its low bits (proto/modulo_wire.h). The replicas' weights follow random
-// walks.
+// can decode a weight from its low bits (cuda/arithmetic/modulo_wire.h). The replicas' weights
+// follow random walks.
 //
 // The replicas run in this process, and average with random peers in each *round*. A larger reach
 // means a coarser quantization step (*unit*), and weights that are out of reach are not averaged.

@@ -1,5 +1,5 @@
 // BroadcastQueue: the order of news, how often each is sent, and which are dropped.
-#include "daemon/core/mesh/broadcast_queue.h"
+#include "daemon/core/mesh/swim/broadcast_queue.h"
 
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>

@@ -1,5 +1,5 @@
 // ProbeOrder: each node is probed once in a pass, in an order that differs between nodes.
-#include "daemon/core/mesh/probe_order.h"
+#include "daemon/core/mesh/swim/probe_order.h"
 
 #include <gtest/gtest.h>
 

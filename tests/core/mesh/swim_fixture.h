@@ -10,7 +10,7 @@
 #include <vector>
 
 #include "absl/strings/str_cat.h"
-#include "daemon/core/mesh/swim.h"
+#include "daemon/core/mesh/swim/swim.h"
 
 namespace weightmesh::swim {
 

@@ -1,10 +1,10 @@
 // The parameters of the failure detector follow the published formulas.
-#include "daemon/core/mesh/swim_policy.h"
+#include "daemon/core/mesh/swim/swim_policy.h"
 
 #include <gtest/gtest.h>
 
-#include "daemon/core/mesh/local_health.h"
-#include "daemon/core/mesh/suspicion.h"
+#include "daemon/core/mesh/swim/local_health.h"
+#include "daemon/core/mesh/swim/suspicion.h"
 
 namespace weightmesh::swim {
 namespace {

@@ -1,10 +1,11 @@
-// Tests the reduction tree of an exact mean (daemon/core/run/exact_tree.h) by executing its plan on
-// numbers. It checks the result, the bytes that each replica sends, and what crosses between sites.
+// Tests the reduction tree of an exact mean (daemon/core/consensus/exact_tree.h) by executing its
+// plan on numbers. It checks the result, the bytes that each replica sends, and what crosses
+// between sites.
 //
 // The tree replaces an all-reduce. For each *segment* (slice of the model), partial means move up
 // the tree in *rounds*, and the result is copied back down. In a round, a replica *pulls* a segment
 // from one *source*. A *site* is a group of machines that share one slow uplink.
-#include "daemon/core/run/exact_tree.h"
+#include "daemon/core/consensus/exact_tree.h"
 
 #include <gtest/gtest.h>
 

@@ -1,10 +1,10 @@
 // Tests how a machine measures its link in each gossip round, and how it then takes part in fewer
-// or more exchanges (daemon/core/run/link_meter.h and share_rule.h).
+// or more exchanges (daemon/core/run/links/link_meter.h and share_rule.h).
 //
 // A *round* is one exchange of weights. A machine's *share* is the fraction of the exchanges in
 // which it takes part. It should fall when its link is much slower than the others', and recover
 // without flapping. The tests feed in made-up rates.
-#include "daemon/core/run/share_rule.h"
+#include "daemon/core/run/links/share_rule.h"
 
 #include <gtest/gtest.h>
 

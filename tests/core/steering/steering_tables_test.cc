@@ -13,9 +13,9 @@
 #include <string>
 #include <vector>
 
+#include "daemon/core/job/orders.h"
 #include "daemon/core/steering/evictions.h"
 #include "daemon/core/steering/machine_names.h"
-#include "daemon/core/steering/orders.h"
 
 namespace weightmesh::steering_tables_test {
 namespace {

@@ -22,7 +22,9 @@ def build_driver(options: argparse.Namespace, folder: Path) -> None:
     """Compiles the kernels to PTX, translates that, and links it with the mock's other objects."""
     ptx, source = folder / "kernels.ptx", folder / "kernels.cc"
     flags = ["-std=c++17", "-ptx", f"-arch=compute_{options.architecture}", f"-I{ROOT}"]
-    subprocess.check_call([*options.nvcc.split(","), *flags, "-o", ptx, ROOT / "cuda/kernels.cu"])
+    subprocess.check_call(
+        [*options.nvcc.split(","), *flags, "-o", ptx, ROOT / "cuda/kernels/kernels.cu"]
+    )
     source.write_text(translate(ptx.read_text()))
     flags = ["-std=c++23", "-Og", "-w", "-fwrapv", "-fno-strict-aliasing", "-ffp-contract=off"]
     flags += ["-shared", "-fPIC", f"-Wl,--version-script={MOCK}/libcuda.map,-soname,libcuda.so.1"]

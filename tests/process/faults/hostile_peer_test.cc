@@ -10,7 +10,7 @@
 #include "absl/strings/match.h"
 #include "absl/strings/numbers.h"
 #include "absl/strings/str_cat.h"
-#include "daemon/control/peer/protocol_version.h"
+#include "daemon/control/convert/protocol_version.h"
 #include "daemon/core/base/ids.h"
 #include "daemon/core/run/run.h"
 #include "grpcpp/grpcpp.h"

@@ -1,7 +1,7 @@
 // Computes the result of a whole run in one thread. Lockstep and overlap must give the same bits.
 #include <utility>
 
-#include "client/src/weights/kernels.h"
+#include "client/src/kernels/kernels.h"
 #include "daemon/core/run/schedule.h"
 #include "daemon/core/run/view.h"
 #include "proto/arena_layout.h"

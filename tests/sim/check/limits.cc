@@ -7,8 +7,8 @@
 
 #include "absl/strings/str_cat.h"
 #include "daemon/core/base/hash.h"
-#include "daemon/core/mesh/swim.h"
-#include "daemon/core/mesh/swim_policy.h"
+#include "daemon/core/mesh/swim/swim.h"
+#include "daemon/core/mesh/swim/swim_policy.h"
 #include "daemon/core/source/transfers.h"
 
 namespace weightmesh::sim {

@@ -12,7 +12,7 @@
 
 #include "absl/time/time.h"
 #include "daemon/core/base/hash.h"
-#include "daemon/core/mesh/swim.h"
+#include "daemon/core/mesh/swim/swim.h"
 #include "tests/sim/world/event_queue.h"
 
 namespace weightmesh::sim {

@@ -4,10 +4,10 @@
 // consists of *pieces*, each of which is a part of one tensor. Its serialized form, a Code, is the
 // pieces one after another. Each has a header (bits per value, flags, and one number called the
 // scalar), followed by its quantized values. This file only walks through the pieces. The
-// arithmetic is in the CPU kernels of weights/code_kernels.h.
+// arithmetic is in the CPU kernels of kernels/code_kernels.h.
 #include "client/src/global/format/code.h"
 
-#include "client/src/weights/code_kernels.h"
+#include "client/src/kernels/code_kernels.h"
 
 namespace weightmesh::client::global {
 

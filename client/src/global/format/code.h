@@ -8,7 +8,7 @@
 // Updates, outer steps and full copies of a segment all travel as a Code. A segment consists of
 // *pieces*, each of which is a part of one tensor. Its Code is the pieces one after another. Each
 // has a header of 4 bytes (bits per value, flags, and one bfloat16 scalar), followed by its values
-// in the format of proto/update_code.h.
+// in the format of cuda/arithmetic/update_code.h.
 #pragma once
 
 #include <cstdint>
@@ -17,7 +17,7 @@
 #include <vector>
 
 #include "client/src/global/format/layout.h"
-#include "proto/update_code.h"
+#include "cuda/arithmetic/update_code.h"
 
 namespace weightmesh::client::global {
 

@@ -25,7 +25,7 @@
 #include <optional>
 #include <utility>
 
-#include "proto/update_code.h"
+#include "cuda/arithmetic/update_code.h"
 
 namespace weightmesh::client::global {
 namespace {

@@ -7,7 +7,7 @@
 #include <cmath>
 
 #include "client/src/global/optimizer/vector_math.h"
-#include "client/src/weights/code_kernels.h"
+#include "client/src/kernels/code_kernels.h"
 
 namespace weightmesh::client::global {
 namespace {

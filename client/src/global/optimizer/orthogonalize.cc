@@ -6,7 +6,7 @@
 #include "client/src/global/optimizer/orthogonalize.h"
 
 #include "client/src/global/optimizer/vector_math.h"
-#include "client/src/weights/code_kernels.h"
+#include "client/src/kernels/code_kernels.h"
 
 namespace weightmesh::client::global {
 namespace {

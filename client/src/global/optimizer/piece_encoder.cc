@@ -24,7 +24,7 @@
 #include "client/src/global/optimizer/clipped_mean.h"
 #include "client/src/global/optimizer/momentum.h"
 #include "client/src/global/optimizer/vector_math.h"
-#include "client/src/weights/code_kernels.h"
+#include "client/src/kernels/code_kernels.h"
 
 namespace weightmesh::client::global {
 namespace {

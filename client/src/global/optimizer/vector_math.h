@@ -6,7 +6,7 @@
 #include <numeric>
 #include <span>
 
-#include "client/src/weights/code_kernels.h"
+#include "client/src/kernels/code_kernels.h"
 
 namespace weightmesh::client::global {
 

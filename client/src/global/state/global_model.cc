@@ -40,7 +40,7 @@
 #include <utility>
 
 #include "client/src/base/huge_pages.h"
-#include "client/src/weights/code_kernels.h"
+#include "client/src/kernels/code_kernels.h"
 #include "proto/invariant.h"
 
 namespace weightmesh::client::global {
