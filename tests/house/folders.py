@@ -11,12 +11,15 @@ from __future__ import annotations
 
 import ast
 import graphlib
+import re
 import sys
 from collections import Counter, defaultdict
 from collections.abc import Iterator
 from pathlib import Path
 
 PACKAGE = Path("client/python/weightmesh")
+PRODUCT = "proto", "cuda", "daemon", "client"
+COMPILED = ".c", ".cc", ".cu", ".h", ".hpp"
 FILES_MAX = 30
 
 
@@ -27,6 +30,11 @@ def imported_files(root: Path, file: Path) -> Iterator[Path]:
             for name in node.names:
                 candidates = base / f"{name.name}.py", base.with_suffix(".py"), base / "__init__.py"
                 yield next(each for each in candidates if (root / each).exists())
+
+
+def included_files(root: Path, file: Path) -> Iterator[Path]:
+    names = re.findall(r'(?m)^#include "(.+?)"', (root / file).read_text(encoding="utf-8"))
+    return (Path(name) for name in names if (root / name).exists())
 
 
 def branches(first: Path, second: Path) -> tuple[str, str]:
@@ -59,7 +67,10 @@ def main() -> int:
     root = Path(sys.argv[1])
     files = sorted(file.relative_to(root) for file in (root / PACKAGE).rglob("*.py"))
     dependencies = [(file, used) for file in files for used in imported_files(root, file)]
-    sizes = Counter(file.parent for file in files)
+    others = (file.relative_to(root) for each in PRODUCT for file in (root / each).rglob("*"))
+    compiled = sorted(file for file in others if file.suffix in COMPILED)
+    dependencies += [(file, used) for file in compiled for used in included_files(root, file)]
+    sizes = Counter(file.parent for file in files + compiled)
     faults = [*cycles(dependencies)]
     faults += [
         f"{x} has {n} source files; divide it by job" for x, n in sizes.items() if n > FILES_MAX
