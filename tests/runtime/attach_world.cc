@@ -221,7 +221,7 @@ void AttachWorld::PostCommand(Player* player, uint32_t value) {
     page->slot_words[slot].store(
         control_page::SlotWord(round, lockstep ? SlotState::kHeld : SlotState::kReadable));
   }
-  page->commands[posted % control_page::kCommandsMax] = {round, kind, slot, 0, 0};
+  page->commands[posted % control_page::kCommandsMax] = {round, kind, slot, 0};
   page->commands_posted.store(posted + 1);
   const uint64_t one = 1;
   const int doorbell = player->descriptors[attach::kDaemonDoorbellDescriptor].get();

@@ -123,7 +123,7 @@ void SnapshotTrainer::Publish(uint64_t round, std::byte value) {
 void SnapshotTrainer::Post(control_page::CommandKind kind, uint64_t round, uint32_t slot) {
   const uint64_t posted = page_->commands_posted.load();
   page_->commands[posted % control_page::kCommandsMax] = {round, static_cast<uint32_t>(kind), slot,
-                                                          0, 0};
+                                                          0};
   page_->commands_posted.store(posted + 1, std::memory_order_release);
   const uint64_t one = 1;
   EXPECT_EQ(::write(daemon_doorbell_.get(), &one, sizeof one), ssize_t{sizeof one});

@@ -44,7 +44,7 @@ class TrainerPortTest : public testing::Test {
   void Post(CommandKind kind, uint64_t round, uint32_t slot = 0) {
     const uint64_t posted = page_->commands_posted.load();
     page_->commands[posted % control_page::kCommandsMax] = {round, static_cast<uint32_t>(kind),
-                                                            slot, 0, 0};
+                                                            slot, 0};
     page_->commands_posted.store(posted + 1, std::memory_order_release);
     const uint64_t one = 1;
     EXPECT_EQ(::write(port_->descriptors()[attach::kDaemonDoorbellDescriptor], &one, sizeof one),

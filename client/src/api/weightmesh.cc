@@ -438,7 +438,6 @@ weightmesh_status weightmesh_detach(weightmesh_handle* handle) {
 }
 
 const char* weightmesh_message(const weightmesh_handle* handle) {
-  if (last_refusal.message == kEarlyCaller) return kEarlyCaller;  // its handle was never set
   if (last_refusal.message != nullptr && last_refusal.handle == handle) return last_refusal.message;
   client::HandleCall entered(handle);
   if (entered.refusal() != nullptr) return entered.refusal();

@@ -29,19 +29,19 @@ class CommandRing {
   // Posts one command. The daemon takes it at the next DaemonLink::Ring. REQUIRES:
   // HasRoomForRound() was true when the round began.
   void Post(control_page::CommandKind kind, uint64_t round, uint32_t slot = 0) {
-    Put({round, static_cast<uint32_t>(kind), slot, 0, 0});
+    Put({round, static_cast<uint32_t>(kind), slot, 0});
   }
   void PostPublish(uint64_t round, uint32_t slot, bool is_withheld, uint64_t peers_max) {
-    Put({round, static_cast<uint32_t>(control_page::CommandKind::kPublish), slot, 0,
+    Put({round, static_cast<uint32_t>(control_page::CommandKind::kPublish), slot,
          is_withheld ? control_page::kWithheld : peers_max << control_page::kPeersShift});
   }
   void PostMeet(uint64_t round, bool first, uint64_t meeting_word) {
-    Put({round, static_cast<uint32_t>(control_page::CommandKind::kMeet), first ? 1U : 0U, 0,
+    Put({round, static_cast<uint32_t>(control_page::CommandKind::kMeet), first ? 1U : 0U,
          meeting_word});
   }
   // Posts kAgree. REQUIRES: distance >= 0.
   void PostAgree(uint64_t round, double distance, bool first) {
-    Put({round, static_cast<uint32_t>(control_page::CommandKind::kAgree), first ? 1u : 0u, 0,
+    Put({round, static_cast<uint32_t>(control_page::CommandKind::kAgree), first ? 1u : 0u,
          std::bit_cast<uint64_t>(distance)});
   }
 
