@@ -41,35 +41,35 @@ add_library(weightmesh_client_objects OBJECT
   src/entry/retry_policy.cc
   src/entry/run_connector.cc
   src/entry/start_choice.cc
-  src/global/exchange/consensus_exchange.cc
-  src/global/exchange/own_updates.cc
-  src/global/exchange/owner.cc
-  src/global/exchange/pending_updates.cc
-  src/global/exchange/reduction_inputs.cc
-  src/global/exchange/step_broadcaster.cc
-  src/global/format/code.cc
-  src/global/format/layout.cc
-  src/global/format/message.cc
-  src/global/format/record.cc
-  src/global/format/wire_message.cc
-  src/global/optimizer/clipped_mean.cc
-  src/global/optimizer/fresh_weights.cc
-  src/global/optimizer/minority_steps.cc
-  src/global/optimizer/momentum.cc
-  src/global/optimizer/orthogonalize.cc
-  src/global/optimizer/outer_step.cc
-  src/global/optimizer/piece_encoder.cc
-  src/global/optimizer/same_batch_detector.cc
-  src/global/optimizer/table_step.cc
-  src/global/protocol/failure_detector.cc
-  src/global/protocol/protocol.cc
-  src/global/repair/join_progress.cc
-  src/global/repair/repair.cc
-  src/global/repair/repair_reply.cc
-  src/global/repair/request_window.cc
-  src/global/state/global_model.cc
-  src/global/state/membership.cc
-  src/global/state/outbox.cc
+  src/sync/global/exchange/consensus_exchange.cc
+  src/sync/global/exchange/own_updates.cc
+  src/sync/global/exchange/owner.cc
+  src/sync/global/exchange/pending_updates.cc
+  src/sync/global/exchange/reduction_inputs.cc
+  src/sync/global/exchange/step_broadcaster.cc
+  src/sync/global/format/code.cc
+  src/sync/global/format/layout.cc
+  src/sync/global/format/message.cc
+  src/sync/global/format/record.cc
+  src/sync/global/format/wire_message.cc
+  src/sync/global/optimizer/clipped_mean.cc
+  src/sync/global/optimizer/fresh_weights.cc
+  src/sync/global/optimizer/minority_steps.cc
+  src/sync/global/optimizer/momentum.cc
+  src/sync/global/optimizer/orthogonalize.cc
+  src/sync/global/optimizer/outer_step.cc
+  src/sync/global/optimizer/piece_encoder.cc
+  src/sync/global/optimizer/same_batch_detector.cc
+  src/sync/global/optimizer/table_step.cc
+  src/sync/global/protocol/failure_detector.cc
+  src/sync/global/protocol/protocol.cc
+  src/sync/global/repair/join_progress.cc
+  src/sync/global/repair/repair.cc
+  src/sync/global/repair/repair_reply.cc
+  src/sync/global/repair/request_window.cc
+  src/sync/global/state/global_model.cc
+  src/sync/global/state/membership.cc
+  src/sync/global/state/outbox.cc
   src/guards/healer.cc
   src/guards/same_data_watch.cc
   src/guards/shared_noise.cc
@@ -84,11 +84,11 @@ add_library(weightmesh_client_objects OBJECT
   src/link/transfer_report.cc
   src/model/attach_plan.cc
   src/model/flat_weights.cc
-  src/model/fragment_stream.cc
-  src/model/global_stream.cc
-  src/model/global_worker.cc
-  src/model/local_model.cc
-  src/model/reducers.cc
+  src/sync/fragments/fragment_engine.cc
+  src/sync/global/global_engine.cc
+  src/sync/global/global_worker.cc
+  src/round/local_model.cc
+  src/sync/global/reducers.cc
   src/model/tensor_plan.cc
   src/ranks/imports.cc
   src/ranks/private_ports.cc
@@ -103,24 +103,24 @@ add_library(weightmesh_client_objects OBJECT
   src/round/session.cc
   src/transfer/donor.cc
   src/transfer/transfer.cc
-  src/updater/consensus_window.cc
-  src/updater/sync_monitor.cc
-  src/updater/load_tracker.cc
-  src/updater/update_encoder.cc
-  src/updater/update_monitor.cc
-  src/updater/passes.cc
-  src/updater/schedule.cc
-  src/updater/update_queue.cc
-  src/updater/updater.cc
-  src/weights/change_watch.cc
+  src/sync/global/updater/consensus_window.cc
+  src/sync/global/updater/sync_monitor.cc
+  src/sync/global/updater/load_tracker.cc
+  src/sync/global/updater/update_encoder.cc
+  src/sync/global/updater/update_monitor.cc
+  src/sync/global/updater/passes.cc
+  src/sync/global/updater/schedule.cc
+  src/sync/global/updater/update_queue.cc
+  src/sync/global/updater/updater.cc
+  src/sync/outer/change_watch.cc
   src/kernels/code_kernels.cc
   src/weights/fragment_plan.cc
   src/weights/host_processor.cc
   src/weights/host_streamer.cc
   src/kernels/kernels.cc
   src/weights/mix_pool.cc
-  src/weights/outer_rule.cc
-  src/weights/overshoot_watch.cc
+  src/sync/outer/outer_rule.cc
+  src/sync/outer/overshoot_watch.cc
   src/weights/piece_map.cc
   src/weights/segment_passes.cc
   src/weights/stream_ledger.cc

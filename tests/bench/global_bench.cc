@@ -18,7 +18,7 @@
 
 #include "absl/strings/str_format.h"
 #include "client/src/kernels/kernels.h"
-#include "client/src/updater/passes.h"
+#include "client/src/sync/global/updater/passes.h"
 #include "client/src/weights/host_coder.h"
 #include "tests/bench/best_of.h"
 #include "tests/bench/options.h"

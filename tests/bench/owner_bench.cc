@@ -16,7 +16,7 @@
 
 #include "absl/strings/str_format.h"
 #include "client/src/base/spare_cores.h"
-#include "client/src/model/reducers.h"
+#include "client/src/sync/global/reducers.h"
 #include "tests/bench/best_of.h"
 #include "tests/bench/options.h"
 #include "tests/bench/report.h"

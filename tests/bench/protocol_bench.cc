@@ -13,7 +13,7 @@
 #include <vector>
 
 #include "absl/strings/str_format.h"
-#include "client/src/updater/schedule.h"
+#include "client/src/sync/global/updater/schedule.h"
 #include "tests/bench/best_of.h"
 #include "tests/bench/options.h"
 #include "tests/bench/report.h"

@@ -15,8 +15,8 @@
 #include <cstdlib>
 #include <vector>
 
-#include "client/src/global/format/wire_message.h"
-#include "client/src/updater/updater.h"
+#include "client/src/sync/global/format/wire_message.h"
+#include "client/src/sync/global/updater/updater.h"
 #include "client/src/weights/host_coder.h"
 #include "tests/fuzz/input.h"
 

@@ -144,10 +144,10 @@ client_room dealing
 client_room ranks '<netinet/in\.h>'
 client_room gpu '<cuda\.h>' '"client/src/weights/[a-z_]+\.h"' '"cuda/[a-z_/]+\.h"'
 # Each of these may include only the rooms before it, and those above.
-global='"client/src/global/[a-z]+/[a-z_]+\.h"'
+global='"client/src/sync/global/[a-z]+/[a-z_]+\.h"'
 client_room global "$global" "$arithmetic" '"client/src/(guards|kernels|weights)/[a-z_]+\.h"'
 client_room updater "$global" "$arithmetic" '"client/src/(guards|kernels|weights)/[a-z_]+\.h"'
-for room in client/src/global client/src/updater; do
+for room in client/src/sync/global client/src/sync/global/updater; do
   forbid $room $room '<(chrono|ctime|thread|mutex|random)>' "time and threads stay outside"
 done
 # layers FOLDER ROOM...: each room may include only those before it.
@@ -159,7 +159,7 @@ layers() {
     lower+=("$name")
   done
 }
-layers client/src/global format optimizer state exchange repair protocol
+layers client/src/sync/global format optimizer state exchange repair protocol
 layers client/src guards model transfer round entry replica consensus api
 allow "the client library" client/src client/include -- "$standard" '<[a-z_]+\.h>' \
   '<(sys|linux|netinet)/[a-z_]+\.h>' '[<"]weightmesh/(course|steering|types|weightmesh)\.(h|hpp)[>"]' '"(arguments|constants)\.h"' \

@@ -1,4 +1,4 @@
-// Tests the global model's protocol (client/src/global) in virtual time: with faults, slow links,
+// Tests the global model's protocol (client/src/sync/global) in virtual time: with faults, slow links,
 // sites and consensuses. In most tests every replica adds 1 to each weight per step, so the final
 // weights show what share of the training has reached the model. world/global_world.h has the
 // simulation.

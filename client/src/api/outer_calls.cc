@@ -13,7 +13,7 @@
 
 #include "client/include/weightmesh/outer.h"
 #include "client/src/base/caller_struct.h"
-#include "client/src/weights/outer_rule.h"
+#include "client/src/sync/outer/outer_rule.h"
 
 static_assert(WEIGHTMESH_OUTER_PLACES_MAX == weightmesh::kPartSamplesMax);
 

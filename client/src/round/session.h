@@ -17,7 +17,7 @@
 #include "client/src/link/command_ring.h"
 #include "client/src/link/daemon_link.h"
 #include "client/src/link/transfer_report.h"
-#include "client/src/model/local_model.h"
+#include "client/src/round/local_model.h"
 #include "client/src/round/attach.h"
 
 namespace weightmesh::client {

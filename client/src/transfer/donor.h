@@ -11,7 +11,7 @@
 #include <memory>
 #include <thread>
 
-#include "client/src/model/local_model.h"
+#include "client/src/round/local_model.h"
 #include "client/src/transfer/transfer.h"
 
 namespace weightmesh::client {

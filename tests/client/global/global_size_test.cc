@@ -11,11 +11,11 @@
 #include <random>
 
 #include "client/src/base/spare_cores.h"
-#include "client/src/global/state/global_model.h"
-#include "client/src/global/state/outbox.h"
-#include "client/src/global/state/round_robin.h"
-#include "client/src/updater/sum_tree.h"
-#include "client/src/updater/update_queue.h"
+#include "client/src/sync/global/state/global_model.h"
+#include "client/src/sync/global/state/outbox.h"
+#include "client/src/sync/global/state/round_robin.h"
+#include "client/src/sync/global/updater/sum_tree.h"
+#include "client/src/sync/global/updater/update_queue.h"
 #include "tests/testing/temporary_folder.h"
 
 namespace weightmesh::client::global::size_test {

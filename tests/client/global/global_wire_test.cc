@@ -1,5 +1,5 @@
 // Pins the bytes of every message of the global model's protocol
-// (client/src/global/format/message.h). A change that fails this test needs a new protocol
+// (client/src/sync/global/format/message.h). A change that fails this test needs a new protocol
 // number in proto/global_settings.h.
 //
 // Replicas send each other *updates* for a slice of the model (a *segment*), and its owner answers
@@ -7,7 +7,7 @@
 // identifies an update, and the *lineage* the model from which the weights descend.
 #include <gtest/gtest.h>
 
-#include "client/src/global/format/message.h"
+#include "client/src/sync/global/format/message.h"
 #include "tests/testing/hex.h"
 
 namespace weightmesh::client::global::wire_test {

@@ -9,9 +9,9 @@
 #include <utility>
 #include <vector>
 
-#include "client/src/global/format/regime.h"
-#include "client/src/global/optimizer/momentum.h"
-#include "client/src/global/optimizer/vector_math.h"
+#include "client/src/sync/global/format/regime.h"
+#include "client/src/sync/global/optimizer/momentum.h"
+#include "client/src/sync/global/optimizer/vector_math.h"
 
 namespace weightmesh::client::global {
 namespace {

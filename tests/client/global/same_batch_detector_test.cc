@@ -1,13 +1,13 @@
 // Tests the warning of local_steps="auto" for replicas that train on the same batches. The detector
 // sees *reductions*: the updates of all replicas to one slice of the model (a *segment*).
-#include "client/src/global/optimizer/same_batch_detector.h"
+#include "client/src/sync/global/optimizer/same_batch_detector.h"
 
 #include <gtest/gtest.h>
 
 #include <random>
 #include <vector>
 
-#include "client/src/global/format/code.h"
+#include "client/src/sync/global/format/code.h"
 
 namespace weightmesh::client::global {
 namespace {

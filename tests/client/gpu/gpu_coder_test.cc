@@ -10,7 +10,7 @@
 
 #include <cmath>
 
-#include "client/src/updater/passes.h"
+#include "client/src/sync/global/updater/passes.h"
 #include "client/src/weights/host_coder.h"
 #include "tests/client/gpu/coder_twins.h"
 #include "tests/gpu_double/gpu.h"

@@ -11,7 +11,7 @@
 // With `replaces`, that x overwrites the training done since the publish. Rate 1 with lead 0 only
 // averages. The *full* step has rate 0.55 and momentum 0.85, so its lead is 0.40. A *turn* is the
 // training between two syncs of the tensor.
-#include "client/src/weights/outer_rule.h"
+#include "client/src/sync/outer/outer_rule.h"
 
 #include <gtest/gtest.h>
 

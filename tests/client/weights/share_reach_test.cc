@@ -10,7 +10,7 @@
 #include <cmath>
 #include <deque>
 
-#include "client/src/weights/outer_rule.h"
+#include "client/src/sync/outer/outer_rule.h"
 #include "tests/client/weights/stream_replica.h"
 
 namespace weightmesh::client::share_reach_test {

@@ -21,7 +21,7 @@
 #include <set>
 #include <vector>
 
-#include "client/src/updater/updater.h"
+#include "client/src/sync/global/updater/updater.h"
 #include "client/src/weights/host_coder.h"
 
 namespace weightmesh::client::global {
