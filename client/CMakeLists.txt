@@ -8,7 +8,6 @@ add_library(weightmesh_client_objects OBJECT
   src/api/dealer_functions.cc
   src/api/handle_table.cc
   src/api/name_functions.cc
-  src/api/outer_calls.cc
   src/api/resume_functions.cc
   src/api/transfer_functions.cc
   src/api/weightmesh.cc
@@ -41,38 +40,11 @@ add_library(weightmesh_client_objects OBJECT
   src/entry/retry_policy.cc
   src/entry/run_connector.cc
   src/entry/start_choice.cc
-  src/sync/global/exchange/consensus_exchange.cc
-  src/sync/global/exchange/own_updates.cc
-  src/sync/global/exchange/owner.cc
-  src/sync/global/exchange/pending_updates.cc
-  src/sync/global/exchange/reduction_inputs.cc
-  src/sync/global/exchange/step_broadcaster.cc
-  src/sync/global/format/code.cc
-  src/sync/global/format/layout.cc
-  src/sync/global/format/message.cc
-  src/sync/global/format/record.cc
-  src/sync/global/format/wire_message.cc
-  src/sync/global/optimizer/clipped_mean.cc
-  src/sync/global/optimizer/fresh_weights.cc
-  src/sync/global/optimizer/minority_steps.cc
-  src/sync/global/optimizer/momentum.cc
-  src/sync/global/optimizer/orthogonalize.cc
-  src/sync/global/optimizer/outer_step.cc
-  src/sync/global/optimizer/piece_encoder.cc
-  src/sync/global/optimizer/same_batch_detector.cc
-  src/sync/global/optimizer/table_step.cc
-  src/sync/global/protocol/failure_detector.cc
-  src/sync/global/protocol/protocol.cc
-  src/sync/global/repair/join_progress.cc
-  src/sync/global/repair/repair.cc
-  src/sync/global/repair/repair_reply.cc
-  src/sync/global/repair/request_window.cc
-  src/sync/global/state/global_model.cc
-  src/sync/global/state/membership.cc
-  src/sync/global/state/outbox.cc
   src/guards/healer.cc
   src/guards/same_data_watch.cc
   src/guards/shared_noise.cc
+  src/kernels/code_kernels.cc
+  src/kernels/kernels.cc
   src/link/arena_mapping.cc
   src/link/attach_channel.cc
   src/link/daemon_link.cc
@@ -84,11 +56,6 @@ add_library(weightmesh_client_objects OBJECT
   src/link/transfer_report.cc
   src/model/attach_plan.cc
   src/model/flat_weights.cc
-  src/sync/fragments/fragment_engine.cc
-  src/sync/global/global_engine.cc
-  src/sync/global/global_worker.cc
-  src/round/local_model.cc
-  src/sync/global/reducers.cc
   src/model/tensor_plan.cc
   src/ranks/imports.cc
   src/ranks/private_ports.cc
@@ -98,29 +65,63 @@ add_library(weightmesh_client_objects OBJECT
   src/replica/turn_sampler.cc
   src/replica/watches.cc
   src/round/attach.cc
+  src/round/local_model.cc
   src/round/round_driver.cc
   src/round/round_guard.cc
   src/round/session.cc
-  src/transfer/donor.cc
-  src/transfer/transfer.cc
+  src/sync/fragments/fragment_engine.cc
+  src/sync/global/exchange/consensus_exchange.cc
+  src/sync/global/exchange/own_updates.cc
+  src/sync/global/exchange/owner.cc
+  src/sync/global/exchange/pending_updates.cc
+  src/sync/global/exchange/reduction_inputs.cc
+  src/sync/global/exchange/step_broadcaster.cc
+  src/sync/global/format/code.cc
+  src/sync/global/format/layout.cc
+  src/sync/global/format/message.cc
+  src/sync/global/format/record.cc
+  src/sync/global/format/wire_message.cc
+  src/sync/global/global_engine.cc
+  src/sync/global/global_worker.cc
+  src/sync/global/optimizer/clipped_mean.cc
+  src/sync/global/optimizer/fresh_weights.cc
+  src/sync/global/optimizer/minority_steps.cc
+  src/sync/global/optimizer/momentum.cc
+  src/sync/global/optimizer/orthogonalize.cc
+  src/sync/global/optimizer/outer_step.cc
+  src/sync/global/optimizer/piece_encoder.cc
+  src/sync/global/optimizer/same_batch_detector.cc
+  src/sync/global/optimizer/table_step.cc
+  src/sync/global/protocol/failure_detector.cc
+  src/sync/global/protocol/protocol.cc
+  src/sync/global/reducers.cc
+  src/sync/global/repair/join_progress.cc
+  src/sync/global/repair/repair.cc
+  src/sync/global/repair/repair_reply.cc
+  src/sync/global/repair/request_window.cc
+  src/sync/global/state/global_model.cc
+  src/sync/global/state/membership.cc
+  src/sync/global/state/outbox.cc
   src/sync/global/updater/consensus_window.cc
-  src/sync/global/updater/sync_monitor.cc
   src/sync/global/updater/load_tracker.cc
-  src/sync/global/updater/update_encoder.cc
-  src/sync/global/updater/update_monitor.cc
   src/sync/global/updater/passes.cc
   src/sync/global/updater/schedule.cc
+  src/sync/global/updater/sync_monitor.cc
+  src/sync/global/updater/update_encoder.cc
+  src/sync/global/updater/update_monitor.cc
   src/sync/global/updater/update_queue.cc
   src/sync/global/updater/updater.cc
+  src/sync/gossip/gossip_engine.cc
   src/sync/outer/change_watch.cc
-  src/kernels/code_kernels.cc
+  src/sync/outer/outer_rule.cc
+  src/sync/outer/overshoot_watch.cc
+  src/sync/outer/whole_model_step.cc
+  src/transfer/donor.cc
+  src/transfer/transfer.cc
   src/weights/fragment_plan.cc
   src/weights/host_processor.cc
   src/weights/host_streamer.cc
-  src/kernels/kernels.cc
   src/weights/mix_pool.cc
-  src/sync/outer/outer_rule.cc
-  src/sync/outer/overshoot_watch.cc
   src/weights/piece_map.cc
   src/weights/segment_passes.cc
   src/weights/stream_ledger.cc
@@ -190,7 +191,7 @@ include(CMakePackageConfigHelpers)
 install(TARGETS weightmesh EXPORT weightmesh
         LIBRARY COMPONENT library NAMELINK_COMPONENT development)
 install(FILES include/weightmesh/arguments.h include/weightmesh/constants.h include/weightmesh/course.h
-              include/weightmesh/outer.h include/weightmesh/retry.h include/weightmesh/transfer.h
+              include/weightmesh/retry.h include/weightmesh/transfer.h
               include/weightmesh/resume.h include/weightmesh/saving.h
               include/weightmesh/steering.h include/weightmesh/types.hpp
               include/weightmesh/weightmesh.h include/weightmesh/weightmesh.hpp

@@ -144,16 +144,10 @@ inline ArenaLayout MakeArenaLayout(const std::vector<uint64_t>& bounds, WireForm
 
 // A run *streams* if a slot does not hold a copy of the model: it holds one of several fragments,
 // or only low bits. Its segments are those of one fragment, and round r carries fragment r mod
-// `fragments`. Exact weights go by transfers (client/src/side_run.h).
+// `fragments`. Exact weights go by transfers (transfer.h).
 constexpr uint32_t kFragmentsMax = 256;
 constexpr bool Streams(WireFormat wire, uint32_t fragments) {
   return fragments != 0 || IsModulo(wire);
-}
-
-// A run with a global model moves its weights by datagrams (mail.h). Its rounds carry only their
-// StepRecord, so a fragment has one segment of one parameter.
-inline bool HasEmptyRounds(const std::vector<uint64_t>& bounds, uint32_t fragments) {
-  return fragments != 0 && bounds.size() == 2 && bounds.back() == 1;
 }
 
 // The size of the longest fragment, and the first parameter of a fragment. A fragment may be one

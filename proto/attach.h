@@ -89,6 +89,9 @@ constexpr int kDescriptorCount = 4;
 enum class Mode : uint32_t { kLockstep = 1, kOverlap = 2, kAsync = 3 };
 enum class ScheduleKind : uint32_t { kHashCycle = 1, kDerangement = 2, kExponential = 3 };
 
+// How a run syncs its model (client/src/sync/engine.h); values as weightmesh_engine.
+enum class Engine : uint32_t { kGossip = 1, kFragments = 2, kGlobal = 3 };
+
 enum class DataType : uint32_t { kFp32 = 1 };
 
 // How a tensor is mixed; values as weightmesh_kind in weightmesh.h.
@@ -102,6 +105,10 @@ struct Tensor {
   // 0: the tensor has its own memory. k: it shares the memory of the earlier tensor k - 1, and is
   // not in the flattened model.
   uint64_t tied_to = 0;
+
+  void Fields(this auto& self, auto& io) {
+    io(self.name, self.data_type, self.shape, self.kind, self.tied_to);
+  }
 };
 
 // Where the slots and the inbox of a replica lie, and so what kSnapshotDescriptor is.
@@ -160,8 +167,20 @@ struct AttachRequest {
 
   // Part of RunConfig; if it is not 0, segment_bounds are those of one fragment.
   uint32_t fragments = 0;
-  uint64_t outside_steps = 0;  // of `step`, this many were not taken with the run
-  uint32_t takes_shares = 0;   // 1: the trainer heeds PullHalvings
+  uint64_t outside_steps = 0;       // of `step`, this many were not taken with the run
+  uint32_t takes_shares = 0;        // 1: the trainer heeds PullHalvings
+  Engine engine = Engine::kGossip;  // part of RunConfig
+
+  void Fields(this auto& self, auto& io) {
+    io(self.client_version, self.run_id, self.replica_name, self.seed, self.schedule, self.mode,
+       self.wire, self.alpha, self.round_deadline_ms, self.replicas_min, self.staleness_rounds_max,
+       self.tensors, self.segment_bounds, self.weights_digest_high, self.weights_digest_low,
+       self.allow_different_init, self.start_round, self.start_timeout_ms, self.slots, self.joins,
+       self.replicas_max, self.snapshot_memory, self.gpu_uuid, self.weights_on_gpu, self.peers,
+       self.follows_progress, self.counts_steps, self.settings, self.is_transfer, self.step,
+       self.lineage, self.shared_step, self.fragments, self.outside_steps, self.takes_shares,
+       self.engine);
+  }
 };
 
 // The payload of kArena. The trainer compares the sizes with the layout that it has computed, and
@@ -172,6 +191,11 @@ struct ArenaOffer {
   uint64_t control_bytes = 0;   // of the control memory
   uint64_t snapshot_bytes = 0;  // of the snapshot memory
   SnapshotMemory snapshot_memory = SnapshotMemory::kHost;
+
+  void Fields(this auto& self, auto& io) {
+    io(self.replica_high, self.replica_low, self.control_bytes, self.snapshot_bytes,
+       self.snapshot_memory);
+  }
 };
 
 // Why an attach failed; a trainer chooses by it what to do.
@@ -193,120 +217,24 @@ struct AttachReply {
   std::string message;  // for people: the reason, and what to do; empty when kOk
 };
 
-std::string Encode(const AttachRequest& request);
-std::string Encode(const ArenaOffer& offer);
-std::string Encode(const AttachReply& reply);
-// Returns false if `payload` is too short for this message, or a value is outside its enum.
-bool Decode(std::string_view payload, AttachRequest* request);
-bool Decode(std::string_view payload, ArenaOffer* offer);
-bool Decode(std::string_view payload, AttachReply* reply);
+inline std::string Encode(const AttachRequest& request) { return ToBytes(request); }
+inline std::string Encode(const ArenaOffer& offer) { return ToBytes(offer); }
+inline std::string Encode(const AttachReply& reply) { return ToBytes(reply.code, reply.message); }
 
-inline std::string Encode(const AttachRequest& request) {
-  ByteWriter out;
-  out.Text(request.client_version);
-  out.Text(request.run_id);
-  out.Text(request.replica_name);
-  out.U64(request.seed);
-  out.U32(static_cast<uint32_t>(request.schedule));
-  out.U32(static_cast<uint32_t>(request.mode));
-  out.U32(static_cast<uint32_t>(request.wire));
-  out.F64(request.alpha);
-  out.U64(request.round_deadline_ms);
-  out.U32(request.replicas_min);
-  out.U32(request.staleness_rounds_max);
-  out.U64(request.tensors.size());
-  for (const Tensor& tensor : request.tensors) {
-    out.Text(tensor.name);
-    out.U32(static_cast<uint32_t>(tensor.data_type));
-    out.U64(tensor.shape.size());
-    for (uint64_t extent : tensor.shape) out.U64(extent);
-    out.U32(static_cast<uint32_t>(tensor.kind));
-    out.U64(tensor.tied_to);
-  }
-  out.U64(request.segment_bounds.size());
-  for (uint64_t bound : request.segment_bounds) out.U64(bound);
-  out.U64(request.weights_digest_high);
-  out.U64(request.weights_digest_low);
-  out.U32(request.allow_different_init);
-  out.U64(request.start_round);
-  out.U64(request.start_timeout_ms);
-  out.U32(request.slots);
-  out.U32(request.joins);
-  out.U32(request.replicas_max);
-  out.U32(static_cast<uint32_t>(request.snapshot_memory));
-  out.Text(request.gpu_uuid);
-  out.U32(request.weights_on_gpu);
-  out.U32(request.peers);
-  out.U32(request.follows_progress);
-  out.U32(request.counts_steps);
-  out.Text(request.settings);
-  out.U32(request.is_transfer);
-  out.U64(request.step);
-  out.U64(request.lineage);
-  out.U64(request.shared_step);
-  out.U32(request.fragments);
-  out.U64(request.outside_steps);
-  out.U32(request.takes_shares);
-  return out.Take();
-}
-
+// Each returns false if `payload` is too short for its message, or a value is outside its enum.
 inline bool Decode(std::string_view payload, AttachRequest* request) {
-  ByteReader in(payload);
-  request->client_version = in.Text();
-  request->run_id = in.Text();
-  request->replica_name = in.Text();
-  request->seed = in.U64();
-  request->schedule = static_cast<ScheduleKind>(in.U32());
-  request->mode = static_cast<Mode>(in.U32());
-  request->wire = static_cast<WireFormat>(in.U32());
-  request->alpha = in.F64();
-  request->round_deadline_ms = in.U64();
-  request->replicas_min = in.U32();
-  request->staleness_rounds_max = in.U32();
-  request->tensors.resize(in.Count(16));
-  for (Tensor& tensor : request->tensors) {
-    tensor.name = in.Text();
-    tensor.data_type = static_cast<DataType>(in.U32());
-    tensor.shape.resize(in.Count(8));
-    for (uint64_t& extent : tensor.shape) extent = in.U64();
-    tensor.kind = static_cast<TensorKind>(in.U32());
-    tensor.tied_to = in.U64();
-    if (tensor.data_type != DataType::kFp32 || tensor.kind < TensorKind::kWeight ||
-        tensor.kind > TensorKind::kStatistic) {
-      return false;
-    }
-  }
-  request->segment_bounds.resize(in.Count(8));
-  for (uint64_t& bound : request->segment_bounds) bound = in.U64();
-  request->weights_digest_high = in.U64();
-  request->weights_digest_low = in.U64();
-  request->allow_different_init = in.U32();
-  request->start_round = in.U64();
-  request->start_timeout_ms = in.U64();
-  request->slots = in.U32();
-  request->joins = in.U32();
-  request->replicas_max = in.U32();
-  request->snapshot_memory = static_cast<SnapshotMemory>(in.U32());
-  request->gpu_uuid = in.Text();
-  request->weights_on_gpu = in.U32();
-  request->peers = in.U32();
-  request->follows_progress = in.U32();
-  request->counts_steps = in.U32();
-  request->settings = in.Text();
-  request->is_transfer = in.U32();
-  request->step = in.U64();
-  request->lineage = in.U64();
-  request->shared_step = in.U64();
-  request->fragments = in.U32();
-  request->outside_steps = in.U64();
-  request->takes_shares = in.U32();
+  if (!ByteReader(payload)(*request)) return false;
   const bool on_gpu = request->snapshot_memory == SnapshotMemory::kCuda;
   const auto within = [](auto value, auto last) {
     return static_cast<uint32_t>(value) >= 1 &&
            static_cast<uint32_t>(value) <= static_cast<uint32_t>(last);
   };
-  return in.ok() && request->joins <= 1 && request->weights_on_gpu <= 1 &&
-         within(request->peers, kPeersMax) &&
+  for (const Tensor& tensor : request->tensors) {
+    if (tensor.data_type != DataType::kFp32 || !within(tensor.kind, TensorKind::kStatistic))
+      return false;
+  }
+  return within(request->engine, Engine::kGlobal) && request->joins <= 1 &&
+         request->weights_on_gpu <= 1 && within(request->peers, kPeersMax) &&
          within(request->schedule, ScheduleKind::kExponential) &&
          within(request->mode, Mode::kAsync) && within(request->wire, WireFormat::kMod4) &&
          request->fragments <= kFragmentsMax &&
@@ -314,39 +242,13 @@ inline bool Decode(std::string_view payload, AttachRequest* request) {
          request->gpu_uuid.size() == (on_gpu ? kGpuUuidBytes : 0);
 }
 
-inline std::string Encode(const ArenaOffer& offer) {
-  ByteWriter out;
-  out.U64(offer.replica_high);
-  out.U64(offer.replica_low);
-  out.U64(offer.control_bytes);
-  out.U64(offer.snapshot_bytes);
-  out.U32(static_cast<uint32_t>(offer.snapshot_memory));
-  return out.Take();
-}
-
 inline bool Decode(std::string_view payload, ArenaOffer* offer) {
-  ByteReader in(payload);
-  offer->replica_high = in.U64();
-  offer->replica_low = in.U64();
-  offer->control_bytes = in.U64();
-  offer->snapshot_bytes = in.U64();
-  offer->snapshot_memory = static_cast<SnapshotMemory>(in.U32());
-  return in.ok() && (offer->snapshot_memory == SnapshotMemory::kHost ||
-                     offer->snapshot_memory == SnapshotMemory::kCuda);
-}
-
-inline std::string Encode(const AttachReply& reply) {
-  ByteWriter out;
-  out.U32(static_cast<uint32_t>(reply.code));
-  out.Text(reply.message);
-  return out.Take();
+  return ByteReader(payload)(*offer) && (offer->snapshot_memory == SnapshotMemory::kHost ||
+                                         offer->snapshot_memory == SnapshotMemory::kCuda);
 }
 
 inline bool Decode(std::string_view payload, AttachReply* reply) {
-  ByteReader in(payload);
-  reply->code = static_cast<ReplyCode>(in.U32());
-  reply->message = in.Text();
-  return in.ok() && reply->code <= ReplyCode::kNoRun;
+  return ByteReader(payload)(reply->code, reply->message) && reply->code <= ReplyCode::kNoRun;
 }
 
 }  // namespace weightmesh::attach

@@ -211,15 +211,10 @@ struct Answer {
   std::vector<MachineProgress> machines = {};  // by node rank, if the loop deals
 };
 
-// Each struct is sent as a byte string with its length. Fields that the sender leaves off its end
-// keep their defaults. Returns false if the request is malformed.
+// Returns false if the request is malformed.
 inline bool Decode(std::string_view payload, Request* request) {
   ByteReader reader(payload);
-  reader.Text().copy(reinterpret_cast<char*>(&request->options), sizeof(RequestOptions));
-  reader.Text().copy(reinterpret_cast<char*>(&request->position), sizeof(MemberPosition));
-  request->present.resize(reader.Count(sizeof(uint32_t)));
-  for (uint32_t& node_rank : request->present) node_rank = reader.U32();
-  request->value = reader.Text();
+  reader(request->options, request->position, request->present, request->value);
   const RequestOptions& options = request->options;
   return reader.ok() && options.type <= RequestType::kFinish && options.key.IsValid() &&
          // The OR tests all three against a power of two. Half the limit leaves room to add to
@@ -230,25 +225,10 @@ inline bool Decode(std::string_view payload, Request* request) {
 }
 
 inline std::string Encode(const Answer& answer) {
-  ByteWriter writer;
-  writer.U64(static_cast<uint64_t>(answer.type));
-  writer.Text({reinterpret_cast<const char*>(&answer.key), sizeof(Key)});
-  writer.Text({reinterpret_cast<const char*>(&answer.position), sizeof(MemberPosition)});
-  writer.U64(answer.present.size());
-  for (const uint32_t node_rank : answer.present) writer.U32(node_rank);
-  writer.Text(answer.text);
-  writer.U64(answer.values.size());
-  for (const auto& [node_rank, value] : answer.values) {
-    writer.U32(node_rank);
-    writer.Text(value);
-  }
-  writer.U64(answer.may_restart ? 1 : 0);
-  writer.U64(static_cast<uint64_t>(answer.recovery));
-  writer.U64(answer.backup.step);
-  writer.U64(answer.backup.keeper);
-  writer.Text({reinterpret_cast<const char*>(answer.machines.data()),
-               answer.machines.size() * sizeof(MachineProgress)});
-  return writer.Take();
+  const std::string_view machines(reinterpret_cast<const char*>(answer.machines.data()),
+                                  answer.machines.size() * sizeof(MachineProgress));
+  return ToBytes(answer.type, answer.key, answer.position, answer.present, answer.text,
+                 answer.values, answer.may_restart, answer.recovery, answer.backup, machines);
 }
 
 }  // namespace weightmesh::collective

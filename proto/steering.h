@@ -63,40 +63,18 @@ struct Report {
   Effort effort = {};      // its step count, and where its time goes
   // Set if `path` has only weights: the step of the script's own checkpoint, or 0 without one.
   std::optional<uint64_t> resume_step = {};
+
+  void Fields(this auto& self, auto& io) {
+    io(self.is_steerable, self.run_steps, self.local_steps, self.answered, self.path, self.step,
+       self.age_ms, self.error, self.effort, self.resume_step);
+  }
 };
 
-inline std::string Encode(const Report& report) {
-  ByteWriter out;
-  out.U32(report.is_steerable ? 1 : 0);
-  out.U64(report.run_steps);
-  out.U64(report.local_steps);
-  out.U64(report.answered);
-  out.Text(report.path);
-  out.U64(report.step);
-  out.U64(report.age_ms);
-  out.Text(report.error);
-  out.Text({reinterpret_cast<const char*>(&report.effort), sizeof report.effort});
-  out.U32(report.resume_step.has_value() ? 1 : 0);
-  out.U64(report.resume_step.value_or(0));
-  return out.Take();
-}
+inline std::string Encode(const Report& report) { return ToBytes(report); }
 
 // Returns false if `payload` is too short.
 inline bool Decode(std::string_view payload, Report* report) {
-  ByteReader in(payload);
-  report->is_steerable = in.U32() != 0;
-  report->run_steps = in.U64();
-  report->local_steps = in.U64();
-  report->answered = in.U64();
-  report->path = in.Text();
-  report->step = in.U64();
-  report->age_ms = in.U64();
-  report->error = in.Text();
-  in.Text().copy(reinterpret_cast<char*>(&report->effort), sizeof report->effort);
-  const bool has_resume_step = in.U32() != 0;
-  const uint64_t resume_step = in.U64();
-  if (has_resume_step) report->resume_step = resume_step;
-  return in.ok();
+  return ByteReader(payload)(*report);
 }
 
 }  // namespace weightmesh::steering

@@ -21,8 +21,7 @@
 // take it. Only trainers read the bytes.
 //
 // So the winner first writes the manifest. Each other trainer takes it, and reports kCompared, as
-// the winner does. The tasks for the parts follow. Integers and texts are encoded by ByteWriter,
-// and a ByteReader is ok() unless it has run past the end.
+// the winner does. The tasks for the parts follow.
 #pragma once
 
 #include <algorithm>
@@ -69,6 +68,11 @@ struct Request {
   // `transfer_id`, as a request for its weights if `is_for_weights`, and otherwise for its state.
   uint64_t invitee = 0;
   uint32_t is_for_weights = 0;
+
+  void Fields(this auto& self, auto& io) {
+    io(self.run_id, self.replica_name, self.replicas, self.parts, self.is_for_weights,
+       self.transfer_id, self.rank, self.patience_ms, self.invitee);
+  }
 };
 
 // What the trainer must do with one chunk. It is sent as it lies in memory.
@@ -113,55 +117,26 @@ struct Report {
   // With kCompared.
   std::vector<uint64_t> sizes = {};  // the winner's, from part 1 on
   Differences differences = {};
+
+  void Fields(this auto& self, auto& io) {
+    io(self.kind, self.sizes, self.differences.wanted, self.differences.ignored);
+  }
 };
 
-inline std::string Encode(const Request& request) {
-  ByteWriter out;
-  out.Text(request.run_id);
-  out.Text(request.replica_name);
-  for (uint32_t word : {request.replicas, request.parts, request.is_for_weights}) out.U32(word);
-  for (uint64_t word : {request.transfer_id, request.rank, request.patience_ms, request.invitee}) {
-    out.U64(word);
-  }
-  return out.Take();
-}
+inline std::string Encode(const Request& request) { return ToBytes(request); }
+inline std::string Encode(const Report& report) { return ToBytes(report); }
 
 // Both return false if `payload` is too short, or a value is out of range.
 inline bool Decode(std::string_view payload, Request* to) {
-  ByteReader in(payload);
-  to->run_id = in.Text();
-  to->replica_name = in.Text();
-  for (uint32_t* word : {&to->replicas, &to->parts, &to->is_for_weights}) *word = in.U32();
-  for (uint64_t* word : {&to->transfer_id, &to->rank, &to->patience_ms, &to->invitee})
-    *word = in.U64();
-  return in.ok() && std::max(to->run_id.size(), to->replica_name.size()) <= kTextBytesMax &&
+  return ByteReader(payload)(*to) &&
+         std::max(to->run_id.size(), to->replica_name.size()) <= kTextBytesMax &&
          to->replicas >= 2 && to->parts >= 1 && to->parts <= kPartsMax;
 }
 
 inline bool Decode(std::string_view payload, Report* to) {
-  ByteReader in(payload);
-  to->kind = static_cast<Report::Kind>(in.U32());
-  to->sizes.resize(in.Count(8));  // Count checks that so many items of 8 bytes can follow
-  for (uint64_t& size : to->sizes) size = in.U64();
-  for (std::vector<uint32_t>* parts : {&to->differences.wanted, &to->differences.ignored}) {
-    parts->resize(in.Count(4));
-    for (uint32_t& part : *parts) part = in.U32();
-  }
-  return in.ok() && to->kind >= Report::Kind::kHeartbeat && to->kind <= Report::Kind::kCompared &&
-         to->differences.IsValid() &&
+  return ByteReader(payload)(*to) && to->kind >= Report::Kind::kHeartbeat &&
+         to->kind <= Report::Kind::kCompared && to->differences.IsValid() &&
          std::ranges::all_of(to->sizes, [](uint64_t size) { return size <= kPartBytesMax; });
-}
-
-inline std::string Encode(const Report& report) {
-  ByteWriter out;
-  out.U32(static_cast<uint32_t>(report.kind));
-  out.U64(report.sizes.size());
-  for (uint64_t size : report.sizes) out.U64(size);
-  for (const auto* parts : {&report.differences.wanted, &report.differences.ignored}) {
-    out.U64(parts->size());
-    for (uint32_t part : *parts) out.U32(part);
-  }
-  return out.Take();
 }
 
 }  // namespace weightmesh::transfer

@@ -9,7 +9,6 @@
 #                           kubelet, arm and debian-13. The steps asan and tsan are quicker parts of the whole ones
 #   --step NAME             only this step, as strict as in CI; may be given several times
 #   --quick                 the quick tests, as without options
-#   --minutes N             has no effect
 #   --no-install            do not install packages
 #   --preset NAME           build and test that preset (dev release debug clang asan tsan fuzz)
 #                           instead of release, with the tests of CI
@@ -45,7 +44,6 @@ repeat_bit_identity=no
 fuzz_seconds=
 fuzz_target=
 gpu=no
-minutes=
 jobs=$(nproc)
 while [ $# -gt 0 ]; do
   case "$1" in
@@ -56,14 +54,13 @@ while [ $# -gt 0 ]; do
     --repeat-bit-identity) repeat_bit_identity=yes ;;
     --gpu) gpu=yes ;;
     --rdma) chosen+=(rdma); ci=yes ;;
-    --step|--preset|--label|--jobs|--minutes|--fuzz|--fuzz-target)
+    --step|--preset|--label|--jobs|--fuzz|--fuzz-target)
       [ $# -ge 2 ] || usage_error "$1 needs a value"
       case "$1" in
         --step) chosen+=("$2"); ci=yes ;;
         --preset) preset=$2 ;;
         --label) label=$2 ;;
         --jobs) jobs=$2 ;;
-        --minutes) minutes=$2 ;;
         --fuzz) fuzz_seconds=$2 ;;
         --fuzz-target) fuzz_target=$2 ;;
       esac
@@ -94,8 +91,6 @@ if [ -n "${chosen[*]}" ] && [ -n "$preset$label$fuzz_seconds" ]; then
   usage_error "--all, --ci and --step run their own selections; give them without --preset, --label and --fuzz"
 fi
 [[ "$jobs" =~ ^[1-9][0-9]*$ ]] || usage_error "--jobs needs a number, not '$jobs'"
-[[ "$minutes" =~ ^([1-9][0-9]*)?$ ]] || usage_error "--minutes needs a number, not '$minutes'"
-[ -z "$minutes" ] || echo "tests/run.sh: --minutes has no effect; no check is dropped for lack of time" >&2
 [[ "$fuzz_seconds" =~ ^([1-9][0-9]*)?$ ]] || usage_error "--fuzz needs seconds, not '$fuzz_seconds'"
 [ -z "$fuzz_target" ] || [ -n "$fuzz_seconds" ] || usage_error "--fuzz-target needs --fuzz"
 [ -d "tests/fuzz/corpus/$fuzz_target" ] ||

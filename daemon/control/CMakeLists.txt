@@ -30,18 +30,10 @@ add_library(weightmesh_control STATIC
   access/tls_port.cc
   base/bind_failure.cc
   mesh/convert_mesh.cc
-  mesh/convert_progress.cc
   mesh/convert_statistics.cc
-  convert/convert_attendance.cc
-  convert/convert_global_part.cc
-  convert/convert_pace.cc
-  convert/convert_job.cc
-  convert/convert_steering.cc
-  convert/convert_transfer.cc
-  convert/convert_letter.cc
+  convert/convert_member.cc
   convert/convert_links.cc
-  convert/convert_peer_from_proto.cc
-  convert/convert_peer_to_proto.cc
+  convert/convert_peer.cc
   peer/dialed_pipe.cc
   peer/peer_client.cc
   peer/peer_service.cc

@@ -9,7 +9,6 @@
 
 #include "absl/strings/str_cat.h"
 #include "daemon/control/base/unary_reply.h"
-#include "daemon/control/convert/convert_steering.h"
 #include "daemon/control/mesh/convert_mesh.h"
 #include "daemon/control/watch/watches.h"
 #include "proto/weightmesh/v1/mesh.grpc.pb.h"

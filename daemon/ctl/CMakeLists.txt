@@ -1,6 +1,7 @@
 # weightmeshctl: shows a running mesh. Other programs that show a mesh can use the library, too.
 add_library(weightmesh_ctl STATIC
   command_line.cc
+  contact.cc
   doctor_checks.cc
   drain.cc
   look.cc

@@ -225,6 +225,7 @@ void AddCommands(CLI::App* app, CommandLine* line, Raw* raw) {
       "Look for what usually goes wrong: ports, clocks, devices, limits of the machine. Pulls "
       "test data for 3 s. Exit code 0 only if all is well");
   AddNewCertificates(app, line);
+  add("contact", Command::kContact, "For the launcher")->group("");  // not shown in the help
 }
 
 }  // namespace

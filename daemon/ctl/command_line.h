@@ -19,6 +19,7 @@ enum class Command {
   kRuns,
   kSchedule,
   kConfig,
+  kContact,
   kEvents,
   kTrace,
   kDrain,

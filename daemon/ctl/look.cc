@@ -137,6 +137,7 @@ absl::StatusOr<std::string> Look(const CommandLine& line, MeshClient* client) {
     case Command::kAdmit:
     case Command::kUndrain:
     case Command::kDoctor:
+    case Command::kContact:
     case Command::kNewCertificates:
       break;  // main.cc
   }

@@ -14,6 +14,7 @@
 #include "daemon/control/tls/tls_files.h"
 #include "daemon/control/tls/token.h"
 #include "daemon/ctl/command_line.h"
+#include "daemon/ctl/contact.h"
 #include "daemon/ctl/doctor_checks.h"
 #include "daemon/ctl/drain.h"
 #include "daemon/ctl/look.h"
@@ -84,6 +85,10 @@ int Run(const CommandLine& line) {
   if (!client.ok()) {
     PrintError(client.status());
     return kUsageError;
+  }
+  if (line.command == Command::kContact && tls != nullptr) {
+    std::fputs(Contact(*ParseHostPort(line.daemon), *tls, line.timeout).c_str(), stdout);
+    return 0;
   }
   if (line.watch) return Watch(line, &*client, &*interrupt);
   if (line.command == Command::kDrain || line.command == Command::kTrace) {

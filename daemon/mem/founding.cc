@@ -51,6 +51,7 @@ FoundingRecord ToFoundingRecord(const attach::AttachRequest& request, const Sche
   record.config.settings = request.settings;
   record.config.is_transfer = request.is_transfer != 0;
   record.config.fragments = request.fragments;
+  record.config.engine = request.engine;
   record.schema_digest = schema.digest;
   if (request.allow_different_init == 0) {
     record.weights_digest = {request.weights_digest_high, request.weights_digest_low};

@@ -159,21 +159,7 @@ absl::Status CheckBounds(const std::vector<uint64_t>& bounds, uint64_t parameter
   return absl::OkStatus();
 }
 
-Digest DigestOf(const Schema& schema) {
-  ByteWriter out;
-  out.U64(schema.tensors.size());
-  for (const attach::Tensor& tensor : schema.tensors) {
-    out.Text(tensor.name);
-    out.U32(static_cast<uint32_t>(tensor.data_type));
-    out.U64(tensor.shape.size());
-    for (uint64_t extent : tensor.shape) out.U64(extent);
-    out.U32(static_cast<uint32_t>(tensor.kind));
-    out.U64(tensor.tied_to);
-  }
-  out.U64(schema.bounds.size());
-  for (uint64_t bound : schema.bounds) out.U64(bound);
-  return Hash128(out.Take());
-}
+Digest DigestOf(const Schema& schema) { return Hash128(ToBytes(schema.tensors, schema.bounds)); }
 
 bool Equal(const attach::Tensor& a, const attach::Tensor& b) {
   return a.name == b.name && a.data_type == b.data_type && a.shape == b.shape && a.kind == b.kind &&
@@ -186,7 +172,8 @@ absl::StatusOr<Schema> MakeSchema(const attach::AttachRequest& request,
                                   const SchemaLimits& limits) {
   const absl::StatusOr<uint64_t> parameters = CheckTensors(request.tensors, limits);
   if (!parameters.ok()) return parameters.status();
-  const uint64_t covered = HasEmptyRounds(request.segment_bounds, request.fragments)
+  // A global model moves its weights by datagrams, so its rounds have one segment of one parameter.
+  const uint64_t covered = request.engine == attach::Engine::kGlobal
                                ? 1
                                : FragmentParameters(*parameters, std::max(request.fragments, 1u));
   if (absl::Status bounds = CheckBounds(request.segment_bounds, covered, limits); !bounds.ok()) {

@@ -18,7 +18,7 @@
 
 #include "absl/strings/str_cat.h"
 #include "daemon/control/base/json.h"
-#include "daemon/control/convert/convert_job.h"
+#include "daemon/control/convert/convert_peer.h"
 
 namespace weightmesh {
 namespace {

@@ -266,12 +266,12 @@ void NodeService::Answer(const swim::AnswerIndirectProbe& action) {
 }
 
 void NodeService::OnMemberMessage(std::shared_ptr<const collective::MemberMessage> message,
-                                  Done<v1::LetterReply> done) {
-  Ask<v1::LetterReply>(std::move(done), [this, message]() -> absl::StatusOr<v1::LetterReply> {
+                                  Done<v1::MemberReply> done) {
+  Ask<v1::MemberReply>(std::move(done), [this, message]() -> absl::StatusOr<v1::MemberReply> {
     if (absl::Status here = CheckCallee(message->meant_for); !here.ok()) return here;
     if (!loop_->core().Knows(message->self.node_id)) return absl::AbortedError("sync first");
     loop_->Feed(MemberMessageReceived{message});
-    return v1::LetterReply();
+    return v1::MemberReply();
   });
 }
 

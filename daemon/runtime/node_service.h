@@ -67,7 +67,7 @@ class NodeService final : public MeshSource, public PeerHandler, public PipeHand
   void OnGetBlob(std::string run_id, Done<std::string> done) override;
   void OnTryBack(v1::TryBackRequest request, Done<v1::TryBackReply> done) override;
   void OnMemberMessage(std::shared_ptr<const collective::MemberMessage> message,
-                       Done<v1::LetterReply> done) override;
+                       Done<v1::MemberReply> done) override;
 
   // PipeHandler.
   void OnPipe(PipeRequest request, std::shared_ptr<Pipe> pipe, Greet greet) override;

@@ -16,7 +16,7 @@
 #include <utility>
 
 #include "absl/strings/match.h"
-#include "daemon/control/convert/convert_letter.h"
+#include "daemon/control/convert/convert_peer.h"
 #include "daemon/runtime/attach/blob_fetch.h"
 
 namespace weightmesh {
@@ -148,14 +148,14 @@ void PeerCalls::Run(const Connect& action) {
 
 // Delivers a message of a collective between the machines of `weightmesh run --ddp`.
 void PeerCalls::Run(const SendMemberMessage& action) {
-  options_.router->Call<v1::LetterReply>(
+  options_.router->Call<v1::MemberReply>(
       {action.message->meant_for, action.address}, action.timeout,
       [this, message = action.message](const std::string& address, absl::Duration timeout,
-                                       Done<v1::LetterReply> done) {
-        options_.peers->PassLetter(address, ToProto(*message), timeout, std::move(done));
+                                       Done<v1::MemberReply> done) {
+        options_.peers->PassMemberMessage(address, ToProto(*message), timeout, std::move(done));
       },
       [this, attach = action.attach,
-       call = action.call](const absl::StatusOr<v1::LetterReply>& reply) {
+       call = action.call](const absl::StatusOr<v1::MemberReply>& reply) {
         const bool is_port_closed =
             absl::StrContains(reply.status().message(), "Connection refused");
         Feed(MemberMessageEnded{

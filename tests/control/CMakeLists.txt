@@ -16,7 +16,7 @@ if(WEIGHTMESH_SANITIZER STREQUAL "thread")
 endif()
 
 weightmesh_tests(control
-  CI address bad_input convert_job convert_letter convert_mesh convert_peer convert_steering event_log grpc_log peer_client server
+  CI address bad_input convert_job convert_member convert_mesh convert_peer convert_steering event_log grpc_log peer_client server
         services socket_owners watch watch_feed watch_limits watched_state
   LIBRARIES weightmesh_fake_mesh)
 weightmesh_tests(control_stream SOURCES pipe_message_test.cc stream_test.cc

@@ -2,13 +2,12 @@
 // unchanged, and an oversized one from a peer must be cut to its limits.
 //
 // Daemons send each other this record to share what they know about a job of `weightmesh run`.
-#include "daemon/control/convert/convert_job.h"
-
 #include <gtest/gtest.h>
 
 #include <cstdint>
 #include <string>
 
+#include "daemon/control/convert/convert_peer.h"
 #include "daemon/core/base/clean_text.h"
 #include "daemon/core/messages/sync_message.h"
 

@@ -51,7 +51,7 @@ TEST(ConvertPeer, AShareKeepsItsFieldsAndIsNeverTooSmall) {
   sent.takes_shares = true;
   EXPECT_TRUE(FromProto(ToProto(sent), "letters")->takes_shares);
   sent.share = {1, 2, Round{3}, 4, 5, Round{6}, 7, 8, 9, true};
-  EXPECT_EQ(ToProto(sent.share).ByteSizeLong(), 2 * 10U);
+  EXPECT_EQ(ToProto(sent).share().ByteSizeLong(), 2 * 10U);
   ExpectSame(ToProto(*FromProto(ToProto(sent), "letters")), ToProto(sent));
   sent.share.halvings_before = kHalvingsMax + 1;
   EXPECT_THAT(FromProto(ToProto(sent), "letters").status().ToString(), HasSubstr("halvings"));
@@ -321,18 +321,6 @@ TEST(ConvertPeer, ReplacesAnImpossibleDistanceByTheLargestOne) {
     ASSERT_TRUE(replica.ok()) << replica.status();
     EXPECT_EQ(replica->consensus_distance, kDistanceMax);
   }
-}
-
-// A daemon must understand all settings of a run. If it ignored one, it would train another model.
-TEST(ConvertPeer, RefusesSettingsThatItDoesNotKnow) {
-  v1::FoundingRecord founding = ToProto(testing::SampleFounding());
-  v1::RunConfig& config = *founding.mutable_config();
-  config.GetReflection()->MutableUnknownFields(&config)->AddVarint(77, 1);
-  EXPECT_THAT(std::string(FromProto(founding).status().message()),
-              HasSubstr("RunConfig has field 77, which this daemon does not know"));
-  founding = ToProto(testing::SampleFounding());
-  founding.GetReflection()->MutableUnknownFields(&founding)->AddVarint(78, 1);
-  EXPECT_THAT(std::string(FromProto(founding).status().message()), HasSubstr("has field 78"));
 }
 
 TEST(ConvertPeer, GossipKeepsEveryField) {

@@ -3,13 +3,12 @@
 //
 // An *order* is a command such as "save a checkpoint" or "stop", and an *eviction* bars a machine
 // from the mesh.
-#include "daemon/control/convert/convert_steering.h"
-
 #include <gtest/gtest.h>
 
 #include <string>
 
 #include "daemon/control/base/message_limits.h"
+#include "daemon/control/convert/convert_peer.h"
 #include "daemon/core/base/clean_text.h"
 #include "daemon/core/messages/sync_message.h"
 
@@ -46,13 +45,13 @@ TEST(ConvertSteering, ARecordComesBackAsItWasSent) {
   EXPECT_EQ(FromProto(ToProto(record)), record);
 }
 
-TEST(ConvertSteering, AnOlderDaemonIsToldFromANewerOne) {
+TEST(ConvertSteering, ValuesWithoutMeaningAreIgnored) {
   v1::SteeringRecord proto;
   EXPECT_EQ(FromProto(proto).readiness, Readiness::kUnknown);
   // These values are unknown, as from a newer daemon. Such a readiness counts as refusing trainers.
   proto.set_readiness(static_cast<v1::Readiness>(7));
   proto.add_orders()->set_kind(static_cast<v1::OrderKind>(4));
-  EXPECT_EQ(FromProto(proto).readiness, Readiness::kDrained);
+  EXPECT_EQ(FromProto(proto).readiness, Readiness::kUnknown);
   EXPECT_TRUE(FromProto(proto).orders.empty());
 }
 

@@ -66,8 +66,8 @@ class FakePeerHandler : public PeerHandler {
   // Reaches the control address, and no data address.
   void OnTryBack(v1::TryBackRequest request, Done<v1::TryBackReply> done) override;
   void OnMemberMessage(std::shared_ptr<const collective::MemberMessage> /*message*/,
-                       Done<v1::LetterReply> done) override {
-    done(v1::LetterReply());
+                       Done<v1::MemberReply> done) override {
+    done(v1::MemberReply());
   }
 };
 

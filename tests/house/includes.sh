@@ -143,11 +143,11 @@ client_room course '"client/include/weightmesh/(course|saving)\.h"'
 client_room dealing
 client_room ranks '<netinet/in\.h>'
 client_room gpu '<cuda\.h>' '"client/src/weights/[a-z_]+\.h"' '"cuda/[a-z_/]+\.h"'
-# Each of these may include only the rooms before it, and those above.
-global='"client/src/sync/global/[a-z]+/[a-z_]+\.h"'
-client_room global "$global" "$arithmetic" '"client/src/(guards|kernels|weights)/[a-z_]+\.h"'
-client_room updater "$global" "$arithmetic" '"client/src/(guards|kernels|weights)/[a-z_]+\.h"'
-for room in client/src/sync/global client/src/sync/global/updater; do
+# The protocol of the global model is pure, so that the simulator can run it.
+for room in format optimizer state exchange repair protocol updater; do
+  room=client/src/sync/global/$room
+  allow $room $room -- "$standard" '<[a-z_]+\.h>' '"client/include/weightmesh/weightmesh\.h"' "$contract" \
+    "$arithmetic" '"client/src/(base|guards|kernels|weights|sync/global/[a-z]+)/[a-z_0-9]+\.h"'
   forbid $room $room '<(chrono|ctime|thread|mutex|random)>' "time and threads stay outside"
 done
 # layers FOLDER ROOM...: each room may include only those before it.
@@ -160,10 +160,16 @@ layers() {
   done
 }
 layers client/src/sync/global format optimizer state exchange repair protocol
-layers client/src guards model transfer round entry replica consensus api
+layers client/src guards model sync transfer round entry replica consensus api
+# Only one file knows the engines by name. All else uses sync/engine.h.
+engines=$(grep -rlE '"client/src/sync/(gossip|fragments|global)/' client/src | grep -v '^client/src/sync/')
+if [ "$engines" != client/src/round/local_model.cc ]; then
+  echo "only client/src/round/local_model.cc may include an engine: $engines"
+  bad=$((bad + 1))
+fi
 allow "the client library" client/src client/include -- "$standard" '<[a-z_]+\.h>' \
   '<(sys|linux|netinet)/[a-z_]+\.h>' '[<"]weightmesh/(course|steering|types|weightmesh)\.(h|hpp)[>"]' '"(arguments|constants)\.h"' \
-  '"client/(src|src/[a-z]+|include/weightmesh)/[a-z_0-9]+\.(h|hpp)"' "$global" '"cuda/[a-z_/]+\.h"' "$contract"
+  '"client/(src/[a-z/]+|include/weightmesh)/[a-z_0-9]+\.(h|hpp)"' '"cuda/[a-z_/]+\.h"' "$contract"
 
 allow "an example (the public face only)" client/examples -- "$standard" '<[a-z_]+\.h>' \
   '<sys/[a-z_]+\.h>' '<CLI/CLI\.hpp>' '<torch/[a-z_/]+\.h>' '[<"](client/include/)?weightmesh/weightmesh\.(h|hpp)[>"]' \

@@ -1,5 +1,4 @@
 """weightmesh.Mesh with NumPy arrays and a real daemon."""
-import ctypes
 import inspect
 import logging
 import os
@@ -13,15 +12,13 @@ import unittest
 
 import numpy
 
+import declarations
+from daemons import CHECKOUT
 from meshes import MeshTest
 
 import weightmesh
-from weightmesh._native import course as _course
-from weightmesh._native import library as _library
 from weightmesh._base import names as _names
 from weightmesh._state.parts import State
-
-HEADER = pathlib.Path(__file__).parents[2] / "client/include/weightmesh/weightmesh.h"
 
 
 def arrays(value=0.0):
@@ -200,7 +197,7 @@ class Mistakes(MeshTest):
                 self.mesh(model, "r", **options)
 
     def test_every_argument_has_a_name_and_is_described(self):
-        described = (HEADER.parents[3] / "client/docs/reference.md").read_text().partition("## Methods")[0]
+        described = (CHECKOUT / "client/docs/reference.md").read_text().partition("## Methods")[0]
         names = re.findall(r"\w+", "".join(re.findall(r"^\| `[^|]*", described, re.MULTILINE)))
         self.assertCountEqual(inspect.signature(weightmesh.Mesh).parameters, names)
 
@@ -291,47 +288,9 @@ class Names(unittest.TestCase):
 
 
 class Declarations(unittest.TestCase):
-    TYPES = {
-        "size_t": ctypes.c_size_t,
-        "double": ctypes.c_double,
-        "uint32_t": ctypes.c_uint32,
-        "uint64_t": ctypes.c_uint64,
-        "const char*": ctypes.c_char_p,
-        "const uint64_t*": ctypes.POINTER(ctypes.c_uint64),
-        "const uint8_t*": ctypes.c_void_p,
-        "const double*": ctypes.c_void_p,
-        "float*": ctypes.c_void_p,
-        "const void*": ctypes.c_void_p,
-        "void*": ctypes.c_void_p,
-        "char": ctypes.c_char,
-        "const weightmesh_record*": ctypes.POINTER(_course.Record),
-        "void* const*": ctypes.c_void_p,
-    }
-
-    def test_the_structs_are_those_of_the_header(self):
-        header = re.sub(r"/\*.*?\*/", "", "".join(map(pathlib.Path.read_text, HEADER.parent.glob("*.h"))), flags=re.DOTALL)
-        header = header.replace("WEIGHTMESH_LOSS_MEANS_MAX", re.search(r"LOSS_MEANS_MAX (\d+)", header)[1])
-        header = header.replace("WEIGHTMESH_OUTCOMES_MAX", str(_library.OUTCOMES_MAX))
-        header = header.replace("WEIGHTMESH_MARKS", str(_library.MARKS))
-        for kind in (_library.Tensor, _library.Weights, _library.Options, _library.Round,
-                     _library.Totals, _library.Joined, _library.Agreement, _library.Streaming, _library.Matrix,
-                     _course.Record, _course.CourseOptions, _course.Plan, _course.Event):
-            name = kind.__doc__
-            body = re.search(r"struct %s \{(.*?)\n\} %s;" % (name, name), header, re.DOTALL)[1]
-            declared = [self.field(line) for line in body.split(";") if line.strip()]
-            self.assertEqual(declared, getattr(kind.__base__, "_fields_", []) + kind._fields_, name)
-
-    def field(self, line):
-        if "(*progress)" in line:
-            return "progress", _library.PROGRESS
-        if "(*prepare_join)" in line:
-            return "prepare_join", _library.PREPARE_JOIN
-        if "(*open_state)" in line:
-            return "open_state", _library.OPEN_STATE
-        if "(*touch)" in line:
-            return "touch", _library.TOUCH
-        kind, name, count = re.fullmatch(r"\s*(.*?) (\w+)(?:\[(\d+)\])?", line).groups()
-        return name, self.TYPES[kind] * int(count) if count else self.TYPES[kind]
+    def test_they_are_those_of_the_headers(self):
+        cure = "run tests/python/declarations.py"
+        self.assertEqual(declarations.TARGET.read_text(), declarations.Generator().module(), cure)
 
 
 if __name__ == "__main__":

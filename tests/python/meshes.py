@@ -9,8 +9,8 @@ from unittest import mock
 from daemons import DaemonTest
 
 import weightmesh
-from weightmesh._native.course import Kind
 from weightmesh._native.wait_line import WaitLine
+from weightmesh._native import declarations as c
 
 # Only a test that fails reaches these limits.
 SECONDS_MAX = 60
@@ -45,7 +45,7 @@ def on_each_wait(act):
 def move_step(mesh, by):
     """As if the replica had taken so many more steps."""
     course = mesh._training.course
-    course.drive(Kind.RESUME, record=course.record(), step=course.step + by)
+    course.drive(c.EventKind.RESUME, record=course.record(), step=course.step + by)
 
 
 class Clock(threading.local):

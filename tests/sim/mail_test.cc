@@ -30,7 +30,7 @@ SimOptions Machines(uint32_t count) {
   SimOptions options = OptionsOf({.replicas = count, .model_bytes = 4, .mode = Mode::kOverlap});
   options.links.assign(count, LinkOf(kRate));
   options.run.counts_steps = options.copies_first = true;
-  options.run.settings = kGlobalSettings;
+  options.run.engine = attach::Engine::kGlobal;
   options.step = absl::Seconds(1);
   options.seed = TestSeed();
   return options;
@@ -242,7 +242,7 @@ TEST(SimMail, GoesOnAfterAPartition) {
 TEST(SimMail, GoesOnWithADaemonThatHasRestarted) {
   SimOptions plain = Machines(3);
   plain.run.counts_steps = plain.copies_first = false;  // the simulated joiner tells no steps
-  plain.run.settings.clear();
+  plain.run.engine = attach::Engine::kGossip;
   Post post(plain);
   post.sim.node(2).Kill();
   post.sim.node(2).Start();

@@ -190,7 +190,7 @@ typedef struct weightmesh_options {
   uint64_t fragments;
   /* May be NULL. A round calls it before it reads or writes `count` parameters of the flattened
    * model. So a trainer that keeps fp32 copies of its tensors need only renew those. The addresses
-   * must not change. It must not use the handle. Up to 0.3.0 it needs fragments. */
+   * must not change. It must not use the handle. */
   void (*touch)(uint64_t first_parameter, uint64_t count, int writes, void* progress_context);
 
   /* These need counts_steps. How many steps of start_step were not taken with this run: all of them
@@ -223,6 +223,9 @@ typedef struct weightmesh_options {
   /* With "auto"; give the same to all replicas. 1: syncs become as rare as the slowest link needs,
    * so that none of its updates is dropped. Set it if each replica has data of its own. [0] */
   uint64_t needs_all_updates;
+  /* The same on all replicas: a weightmesh_engine. A course sets it for "auto", and otherwise it
+   * follows from `fragments` and `wire`. [0] */
+  uint64_t engine;
 } weightmesh_options;
 
 /* Whether a run with "auto" trains from scratch or fine-tunes. That decides which outer steps are

@@ -48,6 +48,13 @@ typedef enum weightmesh_mode {
   WEIGHTMESH_ASYNC = 3     /* the same, and a slower peer's older snapshot will do */
 } weightmesh_mode;
 
+/* How a run syncs its model. */
+typedef enum weightmesh_engine {
+  WEIGHTMESH_GOSSIP = 1,      /* each round carries the whole model, in fp32, bf16 or int8 */
+  WEIGHTMESH_FRAGMENTS = 2,   /* each round carries a fragment, or only the weights' low bits */
+  WEIGHTMESH_GLOBAL_MODEL = 3 /* updates go to one shared model: local_steps="auto" */
+} weightmesh_engine;
+
 /* From which peer each segment is pulled in a round. All replicas compute that by themselves. */
 typedef enum weightmesh_schedule {
   WEIGHTMESH_HASH_CYCLE = 1,  /* the replicas form a pseudo-random cycle */

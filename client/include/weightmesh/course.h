@@ -118,7 +118,7 @@ typedef struct weightmesh_plan {
 } weightmesh_plan;
 
 /* weightmesh_enter for a replica that follows a course. It sets options.counts_steps, and puts the
- * course's options before options.settings. Local steps need options.fragments here.
+ * course's options before options.settings.
  *
  * Use the next three functions in place of weightmesh_exchange, _step, _consensus, _set_step and
  * _set_streaming. The record travels with the blob, which may be 1 KiB less for that. */

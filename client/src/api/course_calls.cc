@@ -98,6 +98,15 @@ Status BeginCourse(const weightmesh_course_options* given, weightmesh_options* o
   return {};
 }
 
+Status FinishSync(const SyncPlanner& planner, const weightmesh_weights* weights,
+                  Attachment* attachment) {
+  if (planner.settings().local_steps == 0) return {};
+  const weightmesh_plan plan = planner.Plan();
+  return attachment->FinishSync(
+      weights, plan.has_outer_step != 0 ? std::optional(planner.Streaming()) : std::nullopt,
+      plan.step);
+}
+
 // Cuts the record off the end of a blob and returns it, if there is one. `blob` and `bytes` then
 // describe only the trainer's own data.
 std::optional<weightmesh_record> TakeRecord(const void** blob, size_t* bytes) {
@@ -133,11 +142,6 @@ Status CourseCalls::Enter(const weightmesh_course_options* given, const weightme
   Status status = ReadStruct("options", options, &completed);
   if (status.ok()) status = BeginCourse(given, &completed, &planner_, &settings);
   if (!status.ok()) return status;
-  if (planner_.settings().local_steps != 0 && completed.fragments == 0) {
-    return Invalid(
-        "course.local_steps is set and options.fragments is 0: the library has an outer step only "
-        "for fragments, so give 10, or WEIGHTMESH_LOCAL_STEPS_AUTO");
-  }
   completed.settings = settings.c_str();
   plan_ = planner_.Plan();
   status = attachment_->Enter(Entry::kEither, &completed, tensors, weights, joined);
@@ -241,6 +245,7 @@ Status CourseCalls::OnStage(weightmesh_stage stage, weightmesh_event* event) {
     case WEIGHTMESH_STAGE_EXCHANGE:
       return Exchange(event);
     case WEIGHTMESH_STAGE_FINISH:
+      if (Status status = FinishSync(planner_, weights_, attachment_); !status.ok()) return status;
       if (Clock::now() >= record_due_at_) ShareRecord();
       training_began_ = Clock::now();
       return round_status_;  // reported only now, so that the planner has seen a failed round, too
@@ -326,7 +331,7 @@ Status CourseCalls::ConsensusOnce(const weightmesh_weights* weights, uint64_t st
   FillEvent(status, &event);
   // The stage FINISH then shares the record, which says that the consensus is over.
   record_due_at_ = {};
-  const Status driven = Drive(event, nullptr, nullptr);
+  const Status driven = Drive(event, weights, nullptr);
   return driven.ok() ? status : driven;
 }
 

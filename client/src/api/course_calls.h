@@ -30,6 +30,10 @@ namespace weightmesh::client {
 Status BeginCourse(const weightmesh_course_options* given, weightmesh_options* options,
                    SyncPlanner* course, std::string* settings);
 
+// The library's own work at the stage FINISH: the outer step of a run without fragments.
+Status FinishSync(const SyncPlanner& planner, const weightmesh_weights* weights,
+                  Attachment* attachment);
+
 // The library appends the planner's record to the trainer's blob. This cuts the record off and
 // returns it, if there is one, so that `blob` and `bytes` describe only the trainer's own data.
 std::optional<weightmesh_record> TakeRecord(const void** blob, size_t* bytes);

@@ -17,7 +17,7 @@
 // 1. PREPARE: the caller makes its weights ready.
 // 2. EXCHANGE: this file has just run the round, and the caller describes the outcome in the event.
 // 3. FOLLOW: the caller lets its learning-rate schedulers follow the plan's step.
-// 4. FINISH: the plan is complete.
+// 4. FINISH: the plan is complete, and this file has taken the outer step of a whole model.
 // Two more may come with any event. At RECORD the caller fetches another replica's record, and at
 // NOTICE it shows a message to the user.
 //
@@ -166,6 +166,11 @@ class StageCallbacks final : public CourseDriver::Trainer {
   // event is repeated afterwards, and may still point to `record_`.
   Status OnStage(weightmesh_stage stage, weightmesh_event* event) override {
     if (stage == WEIGHTMESH_STAGE_EXCHANGE && drive_.handle != nullptr) Exchange();
+    // After a failure of the GPU the replica is alone, which the next round reports.
+    if (stage == WEIGHTMESH_STAGE_FINISH && drive_.handle != nullptr &&
+        FinishSyncOf(drive_.handle, planner_, drive_.weights) == WEIGHTMESH_RESOURCES) {
+      return Resources(weightmesh_message(drive_.handle));
+    }
     // Each of these temporaries writes to the caller's struct when it is destroyed.
     *ResultStruct("plan", drive_.plan).get() = plan_;
     *ResultStruct("event", drive_.event).get() = *event;
@@ -178,7 +183,7 @@ class StageCallbacks final : public CourseDriver::Trainer {
   // Runs one sync through the public C functions. The callback reads the results from `drive_`.
   void Exchange() {
     weightmesh_set_step(drive_.handle, plan_.step, plan_.marks);
-    // Only with fragments does the library run the outer optimizer, and so need its settings.
+    // Without fragments the outer step comes later, at the stage FINISH.
     if (planner_.settings().fragments != 0) {
       const weightmesh_streaming streaming = planner_.Streaming();
       weightmesh_set_streaming(drive_.handle, &streaming);

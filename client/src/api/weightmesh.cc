@@ -192,6 +192,12 @@ void client::SetPlanOf(weightmesh_handle* handle, uint64_t stop, uint64_t step, 
   });
 }
 
+weightmesh_status client::FinishSyncOf(weightmesh_handle* handle, const SyncPlanner& planner,
+                                       const weightmesh_weights* weights) {
+  return Guarded(handle, kForDaemon,
+                 [&](Attachment& attachment) { return FinishSync(planner, weights, &attachment); });
+}
+
 weightmesh_status client::RefuseWithoutHandle(Status status) {
   thread_local std::string message;
   message = std::move(status.message);

@@ -8,9 +8,8 @@
 //    stand (a *meeting*). Once all have called, the daemons arrange the rounds as a *tree* that
 //    gives the exact mean.
 // 3. If rounds carry quantized values or only a fragment (agrees_after_barrier), phase 2 is only a
-//    *barrier*. AverageExactly then starts a short separate run in fp32, the *mean run*, and
-//    averages one *window* of the model after another in it. With local_steps="auto"
-//    (`model_.global`), AverageGlobally does that instead.
+//    *barrier*. The Engine then averages, usually by AverageInWindows. That starts a short
+//    separate run in fp32, the *mean run*, and averages one *window* of the model after another.
 // 4. Judge checks that at least half of the run has the result.
 //
 // The daemon's answers are in the *control page* (`page()`), which is shared memory. `state_` is
@@ -127,10 +126,16 @@ Status Consensus::Run(const weightmesh_weights* given, double epsilon, uint64_t 
   result->step = result->is_early = 0;
   Weights weights;
   Status status = EndTraining(given, limit, &weights, result);
+  if (status.ok() && result->joined == 0)
+    status = replica_.outer_step_->BeforeAverage(weights, model_.steps.own().step);
   if (status.ok()) status = DescribeCaller(weights);
   // `agreed_` is the result of the previous consensus. Only a success sets it again.
   const auto last = std::exchange(replica_.agreed_, std::nullopt);
   if (status.ok()) status = Average(weights, epsilon, &limit, result);
+  if (status.code != WEIGHTMESH_INVALID) {
+    const bool was_replaced = result->rejoined != 0 || !participation_.is_attached();
+    replica_.outer_step_->NoteAverage(result->last_round, was_replaced);
+  }
   // Nothing has changed since the last consensus, and the others have not called, so its result
   // still holds.
   if (status.ok() && state_ == ConsensusState::kUnchanged && last.has_value()) {
@@ -154,7 +159,7 @@ Status Consensus::EndTraining(const weightmesh_weights* given, const WaitLimit& 
                               Weights* weights, weightmesh_agreement* result) {
   weightmesh_round round = {};
   Status status = replica_.EnterRound(given, weights, &round);
-  if (status.ok() && model_.global != nullptr) model_.global->PauseUpdates();
+  if (status.ok()) model_.engine->BeginAverage();
   // Pulls that still make progress are awaited. If only one side of a pair mixed, the mean would
   // shift.
   while (status.ok() && rounds()->HasPendingRound()) {
@@ -216,7 +221,7 @@ Status Consensus::Average(const Weights& weights, double epsilon, WaitLimit* lim
     WaitLimit extended = *limit;
     extended.Extend(TimeToEnd());
     WaitLimit* const for_mean = MeanOutlastsTimeout() && !has_extended_ ? &extended : limit;
-    status = AverageExactly(weights, epsilon, for_mean, result);
+    status = AverageAfterBarrier(weights, epsilon, for_mean, result);
     if (status.ok() || status.code == WEIGHTMESH_GPU_FAILED) return status;
     // A replica may have left since the barrier. The next one is without it.
     caller_.is_unchanged = false;
@@ -229,7 +234,7 @@ Status Consensus::Average(const Weights& weights, double epsilon, WaitLimit* lim
     }
     return {WEIGHTMESH_NO_CONSENSUS,
             "the replicas have met in weightmesh_consensus, but their mean has failed (" +
-                status.message + (model_.global != nullptr ? "): call it again" : ")")};
+                status.message + "): call it again"};
   }
 }
 
@@ -259,17 +264,13 @@ Status Consensus::Judge(const Weights& weights, weightmesh_agreement* result) {
   return Digest(weights, &replica_.agreed_->digest);
 }
 
-// Fails if the weights are not finite, which they may have become since the last publish. Otherwise
-// it restarts the outer optimizer from them, unless AverageExactly has kept its momentum.
+// Fails if the weights are not finite, which they may have become since the last publish.
 Status Consensus::EndConsensus(const Weights& weights, const weightmesh_agreement& result) {
   model_.flat->Touch(model_.flat->all(), /*writes=*/false);
   std::vector<uint8_t> non_finite(model_.segments());
   if (Status status = model_.processor->FindNonFinite(weights, non_finite); !status.ok())
     return status;
-  if (std::ranges::count(non_finite, 1) == 0) {
-    const bool keeps_momentum = plan_.request.fragments != 0;
-    return keeps_momentum ? Status{} : model_.ResetOuter(weights);
-  }
+  if (std::ranges::count(non_finite, 1) == 0) return model_.engine->EndAverage(weights);
   return {WEIGHTMESH_NO_CONSENSUS,
           "this replica's weights hold NaN or infinity, and after " +
               std::to_string(result.rounds) +
@@ -421,37 +422,44 @@ Status Consensus::OpenMeanRun(const weightmesh_weights& window, uint64_t size,
     return static_cast<Consensus*>(self)->EndsMeanRun() ? 1 : 0;
   };
   options.progress_context = this;
-  hard_end_ = limit.hard_end();
   const weightmesh_tensor tensor = {"window", &size, 1, 0, 0, {}};
   weightmesh_joined joined = {};
   return EndsMeanRun() ? Interrupted()
                        : run->Enter(Entry::kFoundOnly, &options, &tensor, &window, &joined);
 }
 
-// The mean for local_steps="auto". The barrier's last round identifies it among the members.
-Status Consensus::AverageGlobally(const Weights& weights, WaitLimit* limit,
-                                  weightmesh_agreement* result) {
+// The barrier's last round identifies the mean among the members.
+Status Consensus::AverageAfterBarrier(const Weights& weights, double epsilon, WaitLimit* limit,
+                                      weightmesh_agreement* result) {
   const control_page::ControlPage& page = session_.page();
+  result->consensus_distance = 0;
+  if (page.agreed_replicas.load() < 2) return {};
+  weights_ = &weights;
   hard_end_ = limit->hard_end();
+  // A replica that is far behind the others takes their mean, and adds nothing to it.
+  only_receives_ |= rounds()->was_outdated();
+  const Barrier barrier = {.key = page.agreed_at.load(),
+                           .members = static_cast<uint32_t>(page.agreed_replicas.load()),
+                           .only_receives = only_receives_,
+                           .limit = limit,
+                           .ends_wait = [this] { return EndsMeanRun(); },
+                           .average_in_windows =
+                               [&](const Barrier::OnWindow& on_window) {
+                                 return AverageInWindows(weights, epsilon, limit, on_window,
+                                                         result);
+                               }};
   session_.progress().SetText("waits until all replicas agree");
   Anomaly anomaly = Anomaly::kNone;
-  Status status = model_.global->RunConsensus(
-      weights, {page.agreed_at.load(), page.agreed_replicas.load(), only_receives_}, limit,
-      [this] { return EndsMeanRun(); }, &anomaly);
+  const Status status = model_.engine->Average(weights, barrier, &anomaly);
   if (anomaly != Anomaly::kNone) result->healed = result->rejoined = 1;
   return status;
 }
 
-// The mean after a barrier. Each window is copied out of the model, averaged by a consensus of the
-// mean run, and copied back. So the extra memory is a few windows, and not a few models.
-Status Consensus::AverageExactly(const Weights& weights, double epsilon, WaitLimit* limit,
-                                 weightmesh_agreement* result) {
-  result->consensus_distance = 0;
-  if (session_.page().agreed_replicas.load() < 2) return {};
-  weights_ = &weights;
-  // A replica that is far behind the others takes their mean, and adds nothing to it.
-  only_receives_ |= rounds()->was_outdated();
-  if (model_.global != nullptr) return AverageGlobally(weights, limit, result);
+// Each window is copied out of the model, averaged by a consensus of the mean run, and copied back.
+// So the extra memory is a few windows, and not a few models.
+Status Consensus::AverageInWindows(const Weights& weights, double epsilon, WaitLimit* limit,
+                                   const Barrier::OnWindow& on_window,
+                                   weightmesh_agreement* result) {
   const FlatWeights& flat = *model_.flat;
   // More windows take less memory, but each costs some round trips.
   const uint32_t windows = std::clamp<uint64_t>(flat.size() / 750'000, 1, 32);
@@ -472,7 +480,7 @@ Status Consensus::AverageExactly(const Weights& weights, double epsilon, WaitLim
     window.back() = 0;  // a window may be one parameter short
     status = EndsMeanRun() ? Interrupted() : flat.Read(weights, part.first, values);
     if (!status.ok()) break;
-    if (plan_.request.fragments != 0) before.assign(values.begin(), values.end());
+    if (on_window != nullptr) before.assign(values.begin(), values.end());
     const bool is_hard = hard_end_ != Clock::time_point::max();
     weightmesh_agreement agreed = {};
     run.rounds()->Salt(k);  // enters the checksums, so different windows are never mixed
@@ -480,8 +488,7 @@ Status Consensus::AverageExactly(const Weights& weights, double epsilon, WaitLim
     status = Consensus(&run).Run(&given, epsilon / windows, is_hard ? left_ms : 0, &agreed);
     if (!status.ok()) break;
     status = flat.Write(weights, part.first, values);
-    // The outer optimizer's buffer moves as far as the weights, which keeps its momentum.
-    if (plan_.request.fragments != 0) model_.stream->Shift(part.first, before, values);
+    if (on_window != nullptr) on_window(part.first, before, values);
     result->consensus_distance += agreed.consensus_distance;
     result->rejoined |= agreed.rejoined;
     limit->NoteProgress();

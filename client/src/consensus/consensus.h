@@ -8,7 +8,7 @@
 // That is exact only if a round carries the whole model in fp32. If it carries quantized values or
 // one fragment, the rounds are only a *barrier*, which waits until all have called. The replicas
 // then start a short separate run in fp32, the *mean run*, and average one *window* of the model
-// after another. With local_steps="auto" they instead sync their shared global model once.
+// after another. An Engine may have another way.
 #pragma once
 
 #include <cstdint>
@@ -62,10 +62,11 @@ class Consensus {
                weightmesh_agreement* result);
   // NO_CONSENSUS if the weights are not finite.
   Status EndConsensus(const Weights& weights, const weightmesh_agreement& result);
-  // The mean after a barrier. The second is for local_steps="auto".
-  Status AverageExactly(const Weights& weights, double epsilon, WaitLimit* limit,
-                        weightmesh_agreement* result);
-  Status AverageGlobally(const Weights& weights, WaitLimit* limit, weightmesh_agreement* result);
+  // The engine's mean after a barrier, and the usual way to compute that.
+  Status AverageAfterBarrier(const Weights& weights, double epsilon, WaitLimit* limit,
+                             weightmesh_agreement* result);
+  Status AverageInWindows(const Weights& weights, double epsilon, WaitLimit* limit,
+                          const Barrier::OnWindow& on_window, weightmesh_agreement* result);
   // Starts the mean run, whose model is one tensor: `window`, with `size` values.
   Status OpenMeanRun(const weightmesh_weights& window, uint64_t size, const WaitLimit& limit,
                      Attachment* run);

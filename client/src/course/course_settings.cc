@@ -16,7 +16,6 @@
 #include <string_view>
 
 #include "client/src/course/max_registers.h"
-#include "proto/global_settings.h"
 #include "proto/step_record.h"
 
 namespace weightmesh::client {
@@ -48,12 +47,9 @@ std::string SettingText(std::optional<double> value, bool is_short) {
 
 // The text that the daemons compare.
 std::string DescribeCourse(const CourseSettings& settings) {
-  // kGlobalSettings is a fixed text that stands for "auto".
-  const std::string steps = settings.is_auto()
-                                ? std::string(kGlobalSettings)
-                                : "local_steps=" + std::to_string(settings.local_steps);
+  const std::string steps = settings.is_auto() ? "auto" : std::to_string(settings.local_steps);
   const bool is_short = settings.fragments == 0;
-  return steps + ", local_steps_from=" +
+  return "local_steps=" + steps + ", local_steps_from=" +
          (settings.warm_up_end.has_value() ? std::to_string(*settings.warm_up_end) : "None") +
          ", outer_momentum=" + SettingText(settings.outer_momentum, is_short) +
          ", outer_rate=" + SettingText(settings.outer_rate, is_short);
@@ -136,6 +132,7 @@ Status MakeCourseSettings(const weightmesh_course_options& given, weightmesh_opt
   if (has_rate) settings->outer_rate = given.outer_rate;
   if (has_momentum) settings->outer_momentum = given.outer_momentum;
   if (settings->is_auto()) {
+    options->engine = WEIGHTMESH_GLOBAL_MODEL;
     if (options->fragments == 0) options->fragments = kAutoFragments;
     if (options->peers == 0) options->peers = kAutoPeers;
   }

@@ -172,7 +172,7 @@ weightmesh_streaming SyncPlanner::Streaming() const {
     streaming.run_steps = run_steps_;
   }
   streaming.local_steps = Plan().local_steps;
-  if (tracker_.step() < fragments_.WarmUpEnd()) return streaming;
+  if (Plan().has_outer_step == 0) return streaming;
   streaming.outer_rate = settings_.outer_rate.value_or(0);
   streaming.outer_momentum = settings_.outer_momentum.value_or(0);
   if (!settings_.outer_rate.has_value()) streaming.chosen |= WEIGHTMESH_CHOOSE_RATE;

@@ -47,6 +47,10 @@ class Dealer {
     uint64_t is_new = 0;       // 1: it has come late, and this is its first vote
     uint64_t guest_steps = 0;  // those that it has taken before this vote
     std::vector<Absence> absences = {};
+    void Fields(this auto& self, auto& io) {
+      io(self.node_rank, self.version, self.dealt_step, self.synced_step, self.pass_us, self.is_new,
+         self.guest_steps, self.absences);
+    }
   };
 
   // A batch that a lost machine has been dealt in `step`.
@@ -58,12 +62,14 @@ class Dealer {
   struct Period {
     Table table = {};              // at its first step
     std::vector<Debt> debts = {};  // those that its vote has added to table.owed
+    void Fields(this auto& self, auto& io) { io(self.table, self.debts); }
     friend bool operator==(const Period&, const Period&) = default;
   };
   struct State {
     uint64_t version = 0;     // counts the votes
     uint64_t idle_votes = 0;  // those in a row that have changed no member and no speed
     std::vector<Period> periods = {};
+    void Fields(this auto& self, auto& io) { io(self.version, self.idle_votes, self.periods); }
     friend bool operator==(const State&, const State&) = default;
   };
 

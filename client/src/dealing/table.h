@@ -56,6 +56,7 @@ struct Table {
 
   // Deals `step`, and moves on to the next one. REQUIRES: there is a member.
   Deal DealStep(const JobShape& shape);
+  void Fields(this auto& self, auto& io) { io(self.step, self.machines, self.owed, self.repeated); }
 
   uint64_t step = 0;
   std::vector<Machine> machines = {};  // by node rank

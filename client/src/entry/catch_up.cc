@@ -4,8 +4,6 @@
 #include <algorithm>
 #include <utility>
 
-#include "client/src/kernels/kernels.h"
-
 namespace weightmesh::client {
 namespace {
 
@@ -21,23 +19,6 @@ constexpr std::chrono::milliseconds kLook{20};
 // this many deadlines and transfers, it starts. To publish early does no harm, but that round then
 // brings nothing.
 constexpr int kDeadlinesWaited = 2;
-
-// `weights` are rounded to bf16. Puts each value of `exact` in their place that rounds to the same.
-Status UnroundBf16(const FlatWeights& flat, std::span<const float> exact, const Weights& weights) {
-  constexpr size_t kAtOnce = 1 << 18;
-  std::vector<float> values;
-  std::vector<uint16_t> rounded(kAtOnce);
-  for (size_t first = 0; first < exact.size(); first += kAtOnce) {
-    values.resize(std::min(kAtOnce, exact.size() - first));
-    if (Status status = flat.Read(weights, first, values); !status.ok()) return status;
-    EncodeWeights(WireFormat::kBf16, &exact[first], values.size(), rounded.data());
-    for (size_t i = 0; i < values.size(); ++i) {
-      if (Fp32FromBits(uint32_t{rounded[i]} << 16) == values[i]) values[i] = exact[first + i];
-    }
-    if (Status status = flat.Write(weights, first, values); !status.ok()) return status;
-  }
-  return {};
-}
 
 // The ring of the pass's own delivery may still be unread, so a ring does not end the pause.
 Wake PauseAfterPass(DaemonLink* link) {
@@ -124,16 +105,16 @@ Status CatchUp::PullNewest(WaitLimit* limit, std::vector<SealKey>* taken, uint64
   return {};
 }
 
-Status CatchUp::Run(const Weights& weights, std::span<const float> exact, WaitLimit limit,
-                    uint64_t* first_round) {
+Status CatchUp::Run(const Weights& weights, WaitLimit limit, uint64_t* first_round) {
   if (keeps_weights()) {
     session_.Send(CommandKind::kCaughtUp, 1);
     return AwaitFirstRound(limit.end(), first_round);
   }
   std::vector<SealKey> taken(session_.arena().segments());  // round 0: nothing yet
   // The round number under which the last pass is collected.
-  uint64_t pass = model_.plan.streams() ? 1 : 0;
-  if (!model_.plan.streams()) {
+  uint64_t pass = 1;
+  if (model_.engine->snapshots_hold_model()) {
+    pass = 0;
     if (Status status = PullNewest(&limit, &taken, &pass); !status.ok()) return status;
   }
   // Ask before the others expect this replica: the daemon may have to ask several other daemons.
@@ -144,24 +125,26 @@ Status CatchUp::Run(const Weights& weights, std::span<const float> exact, WaitLi
   session_.Send(CommandKind::kCaughtUp, pass);
   limit.NoteProgress();
   if (!model_.plan.counts_steps()) {
-    const Status status = FillIn(taken, exact, weights);
+    const Status status = FillIn(taken, weights);
     return status.ok() ? AwaitFirstRound(limit.end(), first_round) : status;
   }
   // If the run ends meanwhile, the replica stays as it was.
   Status status = AwaitFirstRound(limit.end(), first_round);
-  if (status.ok()) status = FillIn(taken, exact, weights);
+  if (status.ok()) status = FillIn(taken, weights);
   if (filled_in_) model_.steps.Take(ReadReceived(session_.step_page()));
   return status;
 }
 
-// Verifies again what was kept, because the trainer can write into the arena, too.
-Status CatchUp::FillIn(const std::vector<SealKey>& taken, std::span<const float> exact,
-                       const Weights& weights) {
-  if (model_.plan.streams()) {
-    filled_in_ = true;
-    if (model_.global != nullptr) return model_.global->TakeGlobal(weights, UINT64_MAX);
-    return model_.stream->TakeStaged(weights);
+Status CatchUp::FillIn(const std::vector<SealKey>& taken, const Weights& weights) {
+  if (model_.engine->snapshots_hold_model()) {
+    if (Status status = VerifyKept(taken); !status.ok()) return status;
   }
+  filled_in_ = true;
+  return model_.engine->TakeModel(weights, deliveries_);
+}
+
+// The segments were verified on arrival, but the trainer can write into the arena, too.
+Status CatchUp::VerifyKept(const std::vector<SealKey>& taken) {
   for (size_t segment = 0; segment < taken.size(); ++segment) {
     deliveries_[segment] = {session_.arena().Slot(kKeepSlot), taken[segment]};
   }
@@ -172,14 +155,7 @@ Status CatchUp::FillIn(const std::vector<SealKey>& taken, std::span<const float>
         "the received weights of the other replicas were overwritten in the arena: look for a "
         "write out of bounds in the trainer, and join again");
   }
-  filled_in_ = true;
-  if (exact.empty() || model_.layout.wire != WireFormat::kInt8) {
-    const Status status = model_.processor->Replace(deliveries_, weights);
-    return status.ok() ? UnroundBf16(*model_.flat, exact, weights) : status;
-  }
-  // This mix moves each weight to the nearest value that rounds to the peer's byte.
-  const Status status = model_.flat->Write(weights, 0, exact);
-  return status.ok() ? model_.processor->Mix(deliveries_, 1, nullptr, weights, mixes_) : status;
+  return {};
 }
 
 Status CatchUp::AwaitFirstRound(Clock::time_point deadline, uint64_t* first_round) {

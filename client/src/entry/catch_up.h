@@ -8,7 +8,6 @@
 #pragma once
 
 #include <cstdint>
-#include <span>
 #include <string>
 #include <vector>
 
@@ -30,18 +29,13 @@ class CatchUp {
                     session->arena().layout().snapshot_bytes) {}
 
   // Copies the others' newest weights into `weights`, and waits until shortly before this replica's
-  // first round, `*first_round`. There are three variants:
-  // - If keeps_weights(), it only waits until the daemon has named that round.
-  // - If snapshots hold only a fragment, the caller has already fetched the whole model into
-  //   FragmentStream::stage, and the weights come from there.
-  // - If snapshots are quantized, `exact` may hold older weights that are not. They are taken as
-  //   far as the newest ones agree with them.
+  // first round, `*first_round`. If keeps_weights(), it only waits until the daemon has named
+  // that round. Otherwise it REQUIRES that Engine::FetchModel has succeeded.
   //
   // START_TIMEOUT: some segments did not arrive within `limit`. REFUSED: the trainer has
   // overwritten the shared memory. ALONE: the daemon is gone. INTERRUPTED: options.progress ended
   // the wait. After a failure, filled_in() says whether `weights` were replaced.
-  Status Run(const Weights& weights, std::span<const float> exact, WaitLimit limit,
-             uint64_t* first_round);
+  Status Run(const Weights& weights, WaitLimit limit, uint64_t* first_round);
 
   // After Run: the small state that another trainer has stored for joiners (weightmesh_set_blob).
   const std::string& blob() const { return blob_; }
@@ -67,8 +61,8 @@ class CatchUp {
   // Verifies the segments of a pass, and copies them into kKeepSlot.
   Status KeepDelivered(std::vector<SealKey>* taken);
   // Overwrites the trainer's weights with what has been collected.
-  Status FillIn(const std::vector<SealKey>& taken, std::span<const float> exact,
-                const Weights& weights);
+  Status FillIn(const std::vector<SealKey>& taken, const Weights& weights);
+  Status VerifyKept(const std::vector<SealKey>& taken);
   Status AwaitFirstRound(Clock::time_point deadline, uint64_t* first_round);
 
   LocalModel& model_;

@@ -44,7 +44,7 @@ Status TakeFirstWeights(const LocalModel& model, Session& session, Processor* co
                         const Weights& weights, bool* is_good) {
   std::vector<Delivery> deliveries(model.segments());
   std::vector<SegmentMix> mixes(model.segments());
-  if (model.plan.streams()) {
+  if (!model.engine->snapshots_hold_model()) {
     // Nothing has come through the arena, so all segments are simply reported as arrived.
     std::fill_n(session.arena().mixed(), mixes.size(),
                 control_page::MixedSegment{.outcome = static_cast<uint32_t>(Outcome::kArrived),
@@ -69,7 +69,7 @@ Status DoCopyTasks(const LocalModel& model, Session& session, const Weights& wei
                    WaitLimit limit, bool* needs_weights) {
   // The copy is exact, so it has its own layout in fp32, whatever format the run's syncs use.
   ModelLayout layout;
-  if (!model.plan.streams()) {
+  if (model.engine->snapshots_hold_model()) {
     layout.arena = FirstCopyLayout(model.plan.request.segment_bounds);
     layout.pieces = PieceMap(model.plan.tensor_parameters, layout.arena, layout.wire);
     layout.is_statistic = model.layout.is_statistic;
@@ -77,7 +77,9 @@ Status DoCopyTasks(const LocalModel& model, Session& session, const Weights& wei
   }
   const control_page::ControlPage& page = session.page();
   std::unique_ptr<Processor> copier;
-  Status status = !model.plan.streams() ? model.processor->ForLayout(&layout, &copier) : Status{};
+  Status status = model.engine->snapshots_hold_model()
+                      ? model.processor->ForLayout(&layout, &copier)
+                      : Status{};
   uint64_t done_word = 0;      // that of the last task; the page holds 0 before the first
   uint64_t moving_pulses = 0;  // a counter that the daemon raises while data is on its way
   limit.NoteProgress();
@@ -93,7 +95,7 @@ Status DoCopyTasks(const LocalModel& model, Session& session, const Weights& wei
       if (task != CopyTask::kOffer) {  // kTake
         *needs_weights = true;
         status = TakeFirstWeights(model, session, copier.get(), weights, &is_good);
-      } else if (!model.plan.streams()) {
+      } else if (model.engine->snapshots_hold_model()) {
         status = copier->Publish(FirstWeightsKey(page, 0), weights, session.arena().Slot(0));
       }
       if (!is_good) ++bad_takes;
@@ -129,7 +131,7 @@ Status TransferFirstWeights(const LocalModel& model, Session& session, const Wei
   bool has_come = false;
   // A founder that lacks the weights receives them into a spare buffer, the *stage*. Any other
   // offers its own, and the higher rank in the request below makes it a sender.
-  Parts parts = needs_weights ? PartInto(model.stage(), &has_come)
+  Parts parts = needs_weights ? PartInto(model.engine->stage(), &has_come)
                               : Parts{{model.flat->size() * sizeof(float)}};
   parts.read = [&](uint64_t, uint64_t offset, std::span<std::byte> to) {
     return model.flat->Read(weights, offset / sizeof(float),
@@ -150,7 +152,7 @@ Status TransferFirstWeights(const LocalModel& model, Session& session, const Wei
   Status status = Transfer(model.plan, request, ends_wait).Run(parts);
   if (session.progress().has_ended_wait()) return Interrupted();
   if (!needs_weights) return {};  // whoever still lacks the weights joins later
-  if (status.ok() && has_come) return model.TakeStaged(weights);
+  if (status.ok() && has_come) return model.engine->TakeStaged(weights);
   if (status.code == WEIGHTMESH_REFUSED) return status;
   return Alone("the first weights did not arrive: " + status.message);
 }
@@ -167,11 +169,10 @@ Status CopyFirstWeights(const LocalModel& model, Session* session, const Weights
   // The daemon is alive, but has ended the session (*cut it off*), because the run went on without
   // this replica. A forked child also finds the session gone, and must not join.
   *must_join = session->is_gone() && !session->channel().in_child() && session->is_cut_off();
-  if (!status.ok() || !model.plan.streams()) return status;
+  if (!status.ok() || model.engine->snapshots_hold_model()) return status;
   status = TransferFirstWeights(model, *session, weights, limit.hard_end(), needs_weights);
   *must_join = status.code == WEIGHTMESH_ALONE;  // the weights have not arrived
-  // The outer optimizer starts from the new weights.
-  return status.ok() ? model.ResetOuter(weights) : status;
+  return status;
 }
 
 }  // namespace weightmesh::client

@@ -34,6 +34,7 @@ constexpr std::chrono::seconds kStateAgeMax{60};
 
 // Fetches the state through the trainer's callbacks, unless a recent attempt has already done so.
 Status JoinFetcher::FetchState(WaitLimit* limit, bool is_brief) {
+  if (model_.plan.open_state == nullptr) return {};
   const uint64_t lineage = session_.step_page().lineage.load();
   if (lineage != 0 && lineage == state_lineage_ && Clock::now() < state_at_ + kStateAgeMax)
     return {};
@@ -50,11 +51,11 @@ Status JoinFetcher::FetchState(WaitLimit* limit, bool is_brief) {
   };
   return Fetch({.transfer_id = is_brief ? kBriefState : 0,
                 .parts = static_cast<uint32_t>(model_.plan.state_parts)},
-               "waits for the run's state", try_once, limit);
+               /*is_optional=*/false, "waits for the run's state", try_once, limit);
 }
 
 // Fetches the model into `stage` in several parts, so that the donor copies only one at a time.
-Status JoinFetcher::FetchWeights(std::span<float> stage, WaitLimit* limit) {
+Status JoinFetcher::FetchWeights(WaitLimit* limit, std::span<float> stage, bool is_optional) {
   const uint32_t ranges = JoinStretches(stage.size());
   Status status;
   for (uint32_t k = 0; status.ok() && k < ranges; ++k) {
@@ -65,7 +66,7 @@ Status JoinFetcher::FetchWeights(std::span<float> stage, WaitLimit* limit) {
       Status ended = transfer->Run(PartInto(stage.subspan(range.first, range.count), &has_come));
       return ended.ok() && !has_come ? Alone("the donor has other weights") : ended;
     };
-    status = Fetch({.transfer_id = k, .is_for_weights = 1},
+    status = Fetch({.transfer_id = k, .is_for_weights = 1}, is_optional,
                    "waits for the weights of the other replicas, to join them, part " +
                        std::to_string(k + 1) + " of " + std::to_string(ranges),
                    try_once, limit);
@@ -75,14 +76,10 @@ Status JoinFetcher::FetchWeights(std::span<float> stage, WaitLimit* limit) {
 
 // Repeats `run` with one donor after the other, until it succeeds or `limit` is over. `waits_for`
 // is the progress text for the user.
-Status JoinFetcher::Fetch(transfer::Request request, const std::string& waits_for,
+Status JoinFetcher::Fetch(transfer::Request request, bool is_optional, const std::string& waits_for,
                           const std::function<Status(Transfer*)>& run, WaitLimit* limit) {
   const control_page::ControlPage& page = session_.page();
   const bool is_state = request.is_for_weights == 0;
-  // Exact weights are optional if the rounds carry the whole model, because the quantized ones will
-  // do.
-  const bool rounds_carry_whole_model = !model_.plan.streams();
-  const bool is_optional = !is_state && rounds_carry_whole_model;
   const weightmesh_setback reason = is_optional ? WEIGHTMESH_NO_EXACT_WEIGHTS : WEIGHTMESH_NO_DONOR;
   // Polled during the transfer. `progress_text` is empty until data arrives. A transfer of state
   // that has begun survives the end of the session, since the next attempt to join can use its

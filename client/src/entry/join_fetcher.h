@@ -22,20 +22,19 @@ class JoinFetcher {
   JoinFetcher(const LocalModel* model, Session* session) : model_(*model), session_(*session) {}
 
   // Both try one donor after the other, and REQUIRE an open session with the daemon. START_TIMEOUT:
-  // no donor has answered. ALONE: the session has ended. REFUSED: the donor is of an earlier
-  // release.
+  // no donor has answered. ALONE: the session has ended.
   //
   // FetchState delivers the state through the trainer's callbacks. It goes on even if a broken link
   // ends the session, and the next attempt to join reuses its result. `is_brief` asks the donor for
   // a shortened state, because the link is slow.
   Status FetchState(WaitLimit* limit, bool is_brief);
-  // Fills `stage` with the flattened model.
-  Status FetchWeights(std::span<float> stage, WaitLimit* limit);
+  // Fills `stage` with the flattened model. It gives up sooner if the join can do without that.
+  Status FetchWeights(WaitLimit* limit, std::span<float> stage, bool is_optional);
   // Call it when the trainer has used the state, so that a later join fetches a new one.
   void ForgetState() { state_lineage_ = 0; }
 
  private:
-  Status Fetch(transfer::Request request, const std::string& waits_for,
+  Status Fetch(transfer::Request request, bool is_optional, const std::string& waits_for,
                const std::function<Status(Transfer*)>& run, WaitLimit* limit);
 
   const LocalModel& model_;

@@ -155,11 +155,11 @@ WaitLimit Participation::StartLimit() const {
           plan_.start_timeout_is_hard};
 }
 
-// Closes the connection. A forked child has none of the global model's threads to stop.
+// Closes the connection. A forked child has none of the engine's threads to stop.
 void Participation::Disconnect(State state, std::string why) {
   state_ = state;
   reason_ = std::move(why);
-  if (model_.global != nullptr && !session_.channel().in_child()) model_.global->Close();
+  if (model_.engine != nullptr && !session_.channel().in_child()) model_.engine->Close();
   session_.channel().Close();
 }
 
@@ -262,7 +262,7 @@ void Participation::HandleFailure(const Status& status) {
 Status Participation::Leave() {
   awaits_daemon_ = false;
   if (Status status = CheckAttached(); !status.ok()) return status;
-  if (model_.global != nullptr) model_.global->Flush();
+  model_.engine->Flush();
   session_.link().Ring();  // wakes the daemon
   Status status =
       LeaveMesh(&session_.channel(), session_.page(),

@@ -5,7 +5,6 @@
 // - A run *counts steps* if trainers report their step, so that the most trained weights win.
 // - The *lineage* is an id of weights that descend from the same start.
 // - A *blob* is up to 64 KiB that each replica stores with its daemon, for replicas that join.
-// - The *global model* is the shared copy of the weights under local_steps="auto".
 #include "client/src/entry/run_connector.h"
 
 #include <algorithm>
@@ -19,7 +18,7 @@ namespace weightmesh::client {
 Status RunConnector::Attach(const AttachPlan& plan, EntryAttempt* attempt,
                             attach::AttachReply* reply) {
   rounds_.reset();
-  if (model_.global != nullptr) model_.global->Close();
+  model_.engine->Close();
   Status status = session_.Open(plan, reply);
   *attempt = {.reply = reply->code, .joins = plan.request.joins != 0};
   if (!status.ok()) return status;
@@ -35,9 +34,9 @@ Status RunConnector::Found(const Weights& weights, WaitLimit limit, EntryAttempt
   attach::AttachReply reply;
   Status status = Attach(plan_, attempt, &reply);
   if (!status.ok()) return status;
-  // Each founder keeps its weights, and the outer optimizer starts from them.
+  // Each founder keeps its weights.
   if (plan_.request.allow_different_init != WEIGHTMESH_COPY_FIRST && !plan_.counts_steps()) {
-    return model_.ResetOuter(weights);
+    return model_.engine->Start(weights, Place());
   }
   status = CopyFirstWeights(model_, &session_, weights, limit, &attempt->was_interrupted_by_run);
   if (status.ok() && plan_.counts_steps()) {
@@ -45,23 +44,13 @@ Status RunConnector::Found(const Weights& weights, WaitLimit limit, EntryAttempt
     model_.steps.Take(first);
     joined->start_id = first.lineage;
   }
-  return status.ok() ? OpenGlobalModel(&weights) : status;
+  return status.ok() ? model_.engine->Start(weights, Place()) : status;
 }
 
-// Starts syncing the global model, if there is one. It begins as `weights`, or is fetched from the
-// others if they are null.
-Status RunConnector::OpenGlobalModel(const Weights* weights) {
-  if (model_.global == nullptr) return {};
-  const StepRecord run = ReadReceived(session_.step_page());
-  if (weights != nullptr) {
-    if (Status status = model_.global->Found(*weights, run.step); !status.ok()) return status;
-  }
-  return model_.global->Open({.replica_high = session_.id().high,
-                              .replica_low = session_.id().low,
-                              .lineage = run.lineage,
-                              .step = run.step,
-                              .replicas = session_.page().view_replicas.load() + 1,
-                              .joins = weights == nullptr});
+PlaceInRun RunConnector::Place() const {
+  const StepRecord run = plan_.counts_steps() ? ReadReceived(session_.step_page()) : StepRecord{};
+  return {session_.id().high, session_.id().low, run.lineage, run.step,
+          session_.page().view_replicas.load()};
 }
 
 // Attaches as a joiner, and waits for its first round. Unless its own weights are the most trained,
@@ -75,20 +64,19 @@ Status RunConnector::Join(AttachPlan plan, const Weights& weights, WaitLimit lim
   // CatchUp pulls the others' newest weights. keeps_weights() says that this replica's own have
   // won.
   CatchUp catch_up(&model_, &session_);
-  std::vector<float> exact;
   uint64_t first_round = 0;
-  status = catch_up.keeps_weights() ? OpenGlobalModel(&weights)
-                                    : FetchFromDonor(&limit, attempt, &exact);
+  status = catch_up.keeps_weights() ? model_.engine->Start(weights, Place())
+                                    : FetchFromDonor(&limit, attempt);
   limit.NoteProgress();
   session_.progress().SetText("waits for the newest weights of the other replicas, to join them");
-  if (status.ok()) status = catch_up.Run(weights, exact, limit, &first_round);
+  if (status.ok()) status = catch_up.Run(weights, limit, &first_round);
   if (status.ok()) rounds_->BeginAt(first_round);
   // The daemon has cut this replica off again. A forked child also finds its session gone.
   attempt->was_interrupted_by_run |=
       session_.is_gone() && !session_.channel().in_child() && session_.is_cut_off();
   attempt->has_taken_weights = catch_up.filled_in();
   // Unless the others' weights have been *filled in*, the replica goes on with its own.
-  if (!catch_up.filled_in()) return status.ok() ? model_.ResetOuter(weights) : status;
+  if (!catch_up.filled_in()) return status;
   fetcher_.ForgetState();
   joined->round = first_round;
   joined_blob_ = catch_up.blob();
@@ -101,10 +89,8 @@ Status RunConnector::Join(AttachPlan plan, const Weights& weights, WaitLimit lim
 }
 
 // Fetches from a running replica (the *donor*) what ordinary rounds do not carry: the trainer's
-// state, and the exact weights if rounds are quantized or hold a fragment. If the whole model
-// travels quantized, the join goes on with that when no donor answers.
-Status RunConnector::FetchFromDonor(WaitLimit* limit, EntryAttempt* attempt,
-                                    std::vector<float>* exact) {
+// state, and whatever the engine needs of the model.
+Status RunConnector::FetchFromDonor(WaitLimit* limit, EntryAttempt* attempt) {
   // The trainer's callback sees another replica's blob first, and may ask to begin the join again.
   if (plan_.prepare_join != nullptr) {
     Status status = AskForBlob(&session_.channel(), &joined_blob_);
@@ -115,30 +101,13 @@ Status RunConnector::FetchFromDonor(WaitLimit* limit, EntryAttempt* attempt,
     }
   }
   limit->NoteProgress();
-  if (model_.global != nullptr) return FetchGlobalModel(limit);
-  Status status =
-      plan_.open_state != nullptr ? fetcher_.FetchState(limit, /*is_brief=*/false) : Status{};
-  if (!status.ok()) return status;
-  const bool are_rounds_inexact = rounds_->agrees_after_barrier();
-  if (!are_rounds_inexact) return status;
-  // A run with fragments lends the outer optimizer's buffer as room for the weights.
-  if (model_.stream != nullptr) return fetcher_.FetchWeights(model_.stream->stage(), limit);
-  exact->resize(model_.flat->size());
-  status = fetcher_.FetchWeights(*exact, limit);
-  if (status.code != WEIGHTMESH_START_TIMEOUT && status.code != WEIGHTMESH_REFUSED) return status;
-  *exact = std::vector<float>();
-  warning_ = "this replica has joined with weights that the wire has rounded: " + status.message;
-  return {};
-}
-
-// A joiner's fetch under local_steps="auto". An 8-bit copy of the model comes first, because it
-// shows whether the link is so slow that a shortened (*brief*) state must do.
-Status RunConnector::FetchGlobalModel(WaitLimit* limit) {
-  bool is_brief = false;
-  Status status = OpenGlobalModel(nullptr);
-  if (status.ok()) status = model_.global->FetchQuantized(limit, &session_.progress(), &is_brief);
-  if (status.ok() && plan_.open_state != nullptr) status = fetcher_.FetchState(limit, is_brief);
-  if (status.ok()) status = model_.global->Fetch(limit, &session_.progress());
+  const Status status = model_.engine->FetchModel(
+      {.place = Place(),
+       .limit = limit,
+       .progress = &session_.progress(),
+       .warning = &warning_,
+       .fetch_state = std::bind_front(&JoinFetcher::FetchState, &fetcher_, limit),
+       .fetch_weights = std::bind_front(&JoinFetcher::FetchWeights, &fetcher_, limit)});
   return session_.link().IsGone() ? session_.Gone() : status;
 }
 

@@ -8,7 +8,6 @@
 #include <memory>
 #include <string>
 #include <utility>
-#include <vector>
 
 #include "client/src/entry/join_fetcher.h"
 #include "client/src/round/round_driver.h"
@@ -45,13 +44,8 @@ class RunConnector {
 
  private:
   Status Attach(const AttachPlan& plan, EntryAttempt* attempt, attach::AttachReply* reply);
-  // Fetches from a running replica what ordinary rounds do not carry: the trainer's state, and
-  // exact weights. If rounds carry the whole model quantized, `exact` receives those weights.
-  Status FetchFromDonor(WaitLimit* limit, EntryAttempt* attempt, std::vector<float>* exact);
-  // With local_steps="auto", starts syncing the shared model. That begins as `weights`, or comes
-  // from the others if they are null. In other modes it does nothing.
-  Status OpenGlobalModel(const Weights* weights);
-  Status FetchGlobalModel(WaitLimit* limit);
+  Status FetchFromDonor(WaitLimit* limit, EntryAttempt* attempt);
+  PlaceInRun Place() const;
 
   LocalModel& model_;
   const AttachPlan& plan_ = model_.plan;

@@ -10,6 +10,7 @@
 #include <cstdlib>
 #include <cstring>
 #include <string_view>
+#include <utility>
 
 #include "client/src/base/caller_struct.h"
 #include "client/src/base/version.h"
@@ -17,7 +18,6 @@
 #include "client/src/model/tensor_plan.h"
 #include "proto/automatic_segments.h"
 #include "proto/control_page.h"
-#include "proto/global_settings.h"
 #include "proto/transfer.h"
 
 namespace weightmesh::client {
@@ -126,7 +126,7 @@ Status PlanRegime(const weightmesh_options& options, AttachPlan* plan) {
     return Invalid("options.regime is " + std::to_string(options.regime) +
                    ": give 0 or a weightmesh_regime");
   }
-  if (!plan->has_global_model)
+  if (!plan->has_global_model())
     return options.regime == 0 ? Status() : Invalid(R"(regime needs local_steps="auto")");
   const std::string name = Variable("WEIGHTMESH_REGIME");
   plan->regime = name.empty() ? options.regime : std::ranges::find(kNames, name) - kNames;
@@ -134,12 +134,22 @@ Status PlanRegime(const weightmesh_options& options, AttachPlan* plan) {
   return Invalid("WEIGHTMESH_REGIME is " + name + ": give pretraining, fine-tuning or adaptive");
 }
 
+// The options choose the engine, unless a course has asked for a global model.
+Status PlanEngine(const weightmesh_options& options, attach::AttachRequest* request) {
+  const bool needs_outer_buffer = Streams(request->wire, options.fragments != 0 ? 1 : 0);
+  request->engine = needs_outer_buffer ? attach::Engine::kFragments : attach::Engine::kGossip;
+  if (options.engine == WEIGHTMESH_GLOBAL_MODEL && options.fragments != 0)
+    request->engine = attach::Engine::kGlobal;
+  if (options.engine == 0 || options.engine == std::to_underlying(request->engine)) return {};
+  return Invalid("options.engine is " + std::to_string(options.engine) +
+                 ", which does not fit the other options: leave it 0");
+}
+
 Status PlanGlobalModel(const weightmesh_options& options, AttachPlan* plan) {
-  plan->has_global_model = NamesGlobalModel(Text(options.settings)) && options.fragments != 0;
   plan->bytes_a_second_max = options.bandwidth_mbit * 1e6 / 8;
   plan->needs_all_updates = options.needs_all_updates != 0;
   plan->requires_daemon = options.requires_daemon != 0;
-  if (options.bandwidth_mbit != 0 && !(options.bandwidth_mbit > 0 && plan->has_global_model))
+  if (options.bandwidth_mbit != 0 && !(options.bandwidth_mbit > 0 && plan->has_global_model()))
     return Invalid("bandwidth_mbit must be positive, and needs local_steps=\"auto\"");
   if (Status status = PlanRegime(options, plan); !status.ok()) return status;
   if (options.global_memory > WEIGHTMESH_CUDA) {
@@ -147,11 +157,11 @@ Status PlanGlobalModel(const weightmesh_options& options, AttachPlan* plan) {
                    ": give WEIGHTMESH_HOST or WEIGHTMESH_CUDA");
   }
   if (options.global_memory == WEIGHTMESH_CUDA) {
-    if (!plan->has_global_model || options.memory != WEIGHTMESH_CUDA)
+    if (!plan->has_global_model() || options.memory != WEIGHTMESH_CUDA)
       return Invalid(R"(global_memory="cuda" needs local_steps="auto", and weights on a GPU)");
     plan->global_memory = WEIGHTMESH_CUDA;
   }
-  if (!plan->has_global_model) return {};
+  if (!plan->has_global_model()) return {};
   plan->request.wire = WireFormat::kFp32;
   plan->request.slots = control_page::kSlotsMax;  // they are empty, and a slow reader holds some
   if (options.wire != 0 && options.wire != WEIGHTMESH_MOD4)
@@ -190,11 +200,12 @@ Status PlanNumbers(const weightmesh_options& options, AttachPlan* plan) {
       bad(status = Choose("start_timeout_ms", options.start_timeout_ms, 1, kStartTimeoutMaxMs,
                           start_patience_ms, &request.start_timeout_ms)) ||
       bad(status = PlanReplicasMax(options, &request)) ||
-      bad(status = PlanStaleness(options, &request))) {
+      bad(status = PlanStaleness(options, &request)) ||
+      bad(status = PlanEngine(options, &request))) {
     return status;
   }
   if (bad(status = PlanGlobalModel(options, plan))) return status;
-  request.takes_shares = plan->has_global_model ? 0 : 1;
+  request.takes_shares = plan->has_global_model() ? 0 : 1;
   if (options.alpha != 0) request.alpha = options.alpha;
   if (!(request.alpha > 0 && request.alpha <= 1)) {
     return Invalid("options.alpha is " + std::to_string(options.alpha) +
@@ -280,7 +291,7 @@ Status PlanTies(const float* const* data, AttachPlan* plan, uint64_t* parameters
 
 Status PlanFragments(const weightmesh_options& options, uint64_t parameters, AttachPlan* plan) {
   const uint64_t most =
-      plan->has_global_model ? kFragmentsMax : std::min<uint64_t>(kFragmentsMax, parameters);
+      plan->has_global_model() ? kFragmentsMax : std::min<uint64_t>(kFragmentsMax, parameters);
   if (options.fragments > most) return Invalid(OutOfRange("fragments", options.fragments, 1, most));
   plan->request.fragments = static_cast<uint32_t>(options.fragments);
   plan->touch = options.touch;
@@ -289,7 +300,7 @@ Status PlanFragments(const weightmesh_options& options, uint64_t parameters, Att
         "options.fragments is set and options.mode is not lockstep: leave the mode 0, and "
         "weightmesh_step still returns while a fragment is on its way");
   }
-  if (plan->streams() && options.is_transfer != 0) {
+  if (plan->request.engine != attach::Engine::kGossip && options.is_transfer != 0) {
     return Invalid("options.is_transfer is set: give no fragments, and no modulo wire");
   }
   return {};
@@ -298,8 +309,8 @@ Status PlanFragments(const weightmesh_options& options, uint64_t parameters, Att
 // `parameters`: of the model, or of a fragment.
 Status PlanSegments(const weightmesh_options& options, uint64_t parameters, AttachPlan* plan) {
   std::vector<uint64_t>& bounds = plan->request.segment_bounds;
-  bounds = {0, 1};  // HasEmptyRounds
-  if (plan->has_global_model) return {};
+  bounds = {0, 1};  // the rounds of a global model are empty
+  if (plan->has_global_model()) return {};
   uint64_t segments = options.segments;
   if (options.segment_bounds != nullptr && segments == 0) {
     return Invalid(

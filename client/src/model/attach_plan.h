@@ -55,7 +55,6 @@ struct AttachPlan {
   decltype(weightmesh_options::touch) touch = nullptr;
   decltype(weightmesh_options::open_state) open_state = nullptr;
   uint64_t state_parts = 0;
-  bool has_global_model = false;
   weightmesh_memory global_memory = WEIGHTMESH_HOST;
   uint32_t update_bits = 0;  // 0: as the link allows
   double bytes_a_second_max = 0;
@@ -63,9 +62,7 @@ struct AttachPlan {
   bool requires_daemon = false;
   bool needs_all_updates = false;
 
-  bool streams() const { return Streams(request.wire, request.fragments); }
-  // Whether a slot holds the weights themselves.
-  bool has_exact_slots() const { return request.wire == WireFormat::kFp32 && !streams(); }
+  bool has_global_model() const { return request.engine == attach::Engine::kGlobal; }
   bool counts_steps() const { return request.counts_steps != 0; }
 };
 

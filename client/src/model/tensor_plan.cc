@@ -74,7 +74,7 @@ Status PlanTensor(const weightmesh_tensor& tensor, size_t index, AttachPlan* pla
           what + " does not fit into its whole shape: give both numbers in `reserved`, or none");
     // With local_steps="auto", the way in which the model is sliced depends on the whole shape.
     // Putting it into the name makes the daemon refuse a replica that has another one.
-    if (plan->has_global_model)
+    if (plan->has_global_model())
       described.name += " of " + std::to_string(rows) + " x " + std::to_string(columns);
     Status status = CheckName(what + " with its whole shape", described.name.c_str());
     if (!status.ok()) return status;

@@ -32,8 +32,7 @@ Attachment::~Attachment() {
     session_.arena().Abandon();
     (void)weights_donor_.release();
     (void)state_donor_.release();
-    (void)model_.stream.release();
-    (void)model_.global.release();
+    (void)model_.engine.release();
     (void)model_.processor.release();
   } else if (participation_.is_attached()) {
     session_.link().Ring();  // for commands that were posted without a ring
@@ -45,7 +44,10 @@ Status Attachment::Enter(Entry entry, const weightmesh_options* options,
                          weightmesh_joined* joined) {
   Weights weights;
   Status status = participation_.Enter(entry, options, tensors, given, &weights, joined);
-  if (model_.flat != nullptr) watches_.emplace(&model_, &session_);
+  if (model_.flat != nullptr) {
+    watches_.emplace(&model_, &session_);
+    outer_step_.emplace(&plan_, model_.flat.get());
+  }
   if (status.ok()) watches_->Reset(weights);
   if (plan_.counts_steps()) entry_step_ = model_.steps.own().step;
   return status;
@@ -127,6 +129,23 @@ Status Attachment::Leave() {
 }
 
 Status Attachment::Exchange(const weightmesh_weights* given, weightmesh_round* result) {
+  const Status status = ExchangeOrRejoin(given, result);
+  if (status.code != WEIGHTMESH_INVALID) outer_step_->NoteRound(*result);
+  return status;
+}
+
+Status Attachment::FinishSync(const weightmesh_weights* given,
+                              const std::optional<weightmesh_streaming>& settings, uint64_t step) {
+  if (plan_.request.fragments != 0 || !outer_step_.has_value()) return {};
+  Weights weights;
+  Status status = model_.TakeWeights(given, &weights);
+  if (status.ok()) status = outer_step_->Finish(weights, settings, step);
+  while (const char* warning = outer_step_->TakeWarning()) watches_->WarnLater(warning);
+  if (status.code == WEIGHTMESH_GPU_FAILED) participation_.HandleFailure(status);
+  return status;
+}
+
+Status Attachment::ExchangeOrRejoin(const weightmesh_weights* given, weightmesh_round* result) {
   ReportRound();
   Weights weights;
   Status status = EnterRound(given, &weights, result);
@@ -160,25 +179,25 @@ Status Attachment::Step(const weightmesh_weights* given, weightmesh_round* resul
                                                               : TurnRound(given, &weights, result);
   if (!status.ok() || (terms.chosen & WEIGHTMESH_COUNT_STEP) == 0 || result->rejoined != 0)
     return status;
-  return StepGlobal(weights, terms, result);
+  return StepEngine(weights, terms, result);
 }
 
 // A mailbox closes with its session, and the next round finds out why.
-Status Attachment::StepGlobal(const Weights& weights, const weightmesh_streaming& terms,
+Status Attachment::StepEngine(const Weights& weights, const weightmesh_streaming& terms,
                               weightmesh_round* result) {
   const EffortMeter::Call call(&operators_.meter(), result);
-  global::Progress found;
-  model_.global->ChooseRegime(terms.regime);
-  Status status = model_.global->Step(
-      weights,
-      {.step = model_.steps.own().step,
-       .run_steps = terms.run_steps,
-       .step_seconds = terms.step_seconds,
-       .is_from_scratch = terms.is_from_scratch != 0},
-      [this] { return session_.page().mesh_newest_round.load() > rounds()->newest_published(); },
-      [this] { return progress().EndsWait(); }, &found, result);
+  const TrainingStep step = {.step = model_.steps.own().step,
+                             .terms = terms,
+                             .is_behind =
+                                 [this] {
+                                   return session_.page().mesh_newest_round.load() >
+                                          rounds()->newest_published();
+                                 },
+                             .ends_wait = [this] { return progress().EndsWait(); }};
+  StepFindings found;
+  Status status = model_.engine->Step(weights, step, &found, result);
   if (found.anomaly != Anomaly::kNone) result->healed = 1;
-  watches_->AfterGlobalStep(found, result);
+  watches_->AfterStep(std::move(found), result);
   if (status.ok()) status = ServeJoiner(weights);
   participation_.HandleFailure(status);
   if (status.ok() || status.code == WEIGHTMESH_GPU_FAILED) return status;
@@ -190,22 +209,18 @@ Status Attachment::StepGlobal(const Weights& weights, const weightmesh_streaming
 Status Attachment::ReadGlobal(uint64_t first, uint64_t count, float* to, int* is_worth_saving) {
   if (Status status = participation_.CheckAttached(); status.code == WEIGHTMESH_INVALID)
     return status;
-  if (model_.global == nullptr)
-    return count == 0 ? Status() : Invalid("the run has no global model: save the weights");
   const std::vector<uint64_t>& sizes = plan_.tensor_parameters;
   const uint64_t parameters = std::reduce(sizes.begin(), sizes.end());
   if (first > parameters || count > parameters - first || (count != 0 && to == nullptr)) {
     return Invalid("`to` is null, or the values end after the model: pass room for a part of its " +
                    std::to_string(parameters) + " parameters");
   }
-  if (is_worth_saving != nullptr) *is_worth_saving = model_.global->IsWorthSaving() ? 1 : 0;
-  if (count != 0) model_.global->Read(first, {to, count});
-  return {};
+  return model_.engine->ReadGlobal(first, {to, count}, is_worth_saving);
 }
 
 Status Attachment::IsQuantized(int* is_quantized) {
   if (is_quantized == nullptr) return Invalid("`is_quantized` is null: pass the address of an int");
-  *is_quantized = model_.global != nullptr && model_.global->IsQuantized() ? 1 : 0;
+  *is_quantized = model_.engine != nullptr && model_.engine->IsQuantized() ? 1 : 0;
   return {};
 }
 
@@ -280,11 +295,10 @@ Status Attachment::SetStreaming(const weightmesh_streaming* given) {
     return Invalid("options.fragments is 0: attach with fragments to have an outer step");
   }
   weightmesh_streaming settings;
-  const Status status = ReadStruct("streaming", given, &settings);
-  if (!status.ok()) return status;
-  if (model_.stream != nullptr) return model_.stream->Set(settings);
-  next_step_ = settings;
-  return model_.global->Set(settings);
+  Status status = ReadStruct("streaming", given, &settings);
+  if (status.ok()) status = model_.engine->Set(settings);
+  if (status.ok()) next_step_ = settings;
+  return status;
 }
 
 // A replica that is alone resets when it is back.
@@ -292,10 +306,10 @@ Status Attachment::ResetOuter(const weightmesh_weights* given) {
   Weights weights;
   Status status = CheckRoundCall(given, &weights);
   agreed_.reset();
-  if (status.ok()) watches_->Reset(weights);
-  if (status.ok() && model_.global != nullptr) model_.global->NoteSet(weights.replaced);
-  if (!status.ok() || model_.stream == nullptr) return status;
-  status = model_.stream->Reset(weights);
+  if (!status.ok()) return status;
+  watches_->Reset(weights);
+  outer_step_->Forget();
+  status = model_.engine->Reset(weights);
   participation_.HandleFailure(status);
   return status;
 }
@@ -316,7 +330,8 @@ uint64_t Attachment::StateInvitation() const {
 Status Attachment::ServeJoiner(const Weights& weights) {
   Status status = state_donor_->SendState(StateInvitation(), plan_);
   if (!status.ok()) watches_->WarnLater("a replica cannot join: " + status.message);
-  return weights_donor_->SendWeights(session_.page().weights_invitation.load(), model_, weights);
+  return weights_donor_->SendWeights(session_.page().weights_invitation.load(), plan_, *model_.flat,
+                                     weights);
 }
 
 Status Attachment::SetBlob(const void* blob, size_t bytes) {
@@ -424,8 +439,7 @@ Status Attachment::Stats(weightmesh_totals* totals) {
   *totals = totals_;
   if (plan_.counts_steps()) model_.steps.Describe(totals);
   Status status = participation_.CheckAttached();
-  if (model_.global != nullptr && status.code != WEIGHTMESH_INVALID)
-    model_.global->Describe(totals);
+  if (status.code != WEIGHTMESH_INVALID) model_.engine->Describe(totals);
   totals->is_apart = !status.ok() || IsApart() ? 1 : 0;
   if (!status.ok()) return status;
   totals->replicas = session_.page().view_replicas.load(std::memory_order_acquire);

@@ -14,6 +14,7 @@
 #include "client/src/entry/participation.h"
 #include "client/src/replica/operator_link.h"
 #include "client/src/replica/watches.h"
+#include "client/src/sync/outer/whole_model_step.h"
 #include "client/src/transfer/donor.h"
 
 namespace weightmesh::client {
@@ -50,6 +51,10 @@ class Attachment {
 
   // SetStop, and OperatorLink::ReportStep.
   Status SetPlan(uint64_t stop, uint64_t step, uint64_t run_steps, uint64_t local_steps);
+  // WholeModelStep::Finish, if each round carries the whole model. A course with local steps calls
+  // it when it has planned the next sync.
+  Status FinishSync(const weightmesh_weights* given,
+                    const std::optional<weightmesh_streaming>& settings, uint64_t step);
   OperatorLink& operators() { return operators_; }
   // weightmesh_data_seed. A course may know a later step of the entry than Enter does.
   Status DataSeed(uint64_t* seed) const;
@@ -80,11 +85,12 @@ class Attachment {
   Status PublishRound(const Weights& weights, RingDaemon ring, weightmesh_round* result);
   Status MixRound(const Weights& weights, weightmesh_round* result,
                   OpenPulls open_pulls = OpenPulls::kEnd);
-  // The two parts of Step: it ends one round and begins the next, and exchanges with a global
-  // model.
+  // The two parts of Step: it ends one round and begins the next, and lets the engine
+  // sync between the rounds.
   Status TurnRound(const weightmesh_weights* given, Weights* taken, weightmesh_round* result);
-  Status StepGlobal(const Weights& weights, const weightmesh_streaming& terms,
+  Status StepEngine(const Weights& weights, const weightmesh_streaming& terms,
                     weightmesh_round* result);
+  Status ExchangeOrRejoin(const weightmesh_weights* given, weightmesh_round* result);
   // A whole round. REQUIRES: no round is pending.
   Status ExchangeOnce(const Weights& weights, weightmesh_round* result);
   // weightmesh_totals.is_apart of a replica that is attached. It also updates the model's steps.
@@ -101,15 +107,16 @@ class Attachment {
   Session session_;
   Participation participation_{&model_, &session_};
   OperatorLink operators_{&participation_, &session_, &model_};
-  uint64_t entry_step_ = 0;         // the step at which it entered the run, for DataSeed
-  std::optional<Watches> watches_;  // unless the entry was refused
+  uint64_t entry_step_ = 0;                   // the step at which it entered the run, for DataSeed
+  std::optional<Watches> watches_;            // unless the entry was refused
+  std::optional<WholeModelStep> outer_step_;  // the same
   std::unique_ptr<Donor> weights_donor_ = std::make_unique<Donor>();
   std::unique_ptr<Donor> state_donor_ = std::make_unique<Donor>();
   std::string blob_tail_;                  // the end of this replica's blob, unless that is empty
   std::string fetched_blob_;               // of another replica, received by FetchBlob
   std::vector<std::string> scalar_names_;  // given to Report in this session
   weightmesh_totals totals_ = {};
-  weightmesh_streaming next_step_ = {};  // with a global model: for the next Step only
+  weightmesh_streaming next_step_ = {};  // for the next Step only
 
   // The last consensus, if it has succeeded and the trainer has not replaced the weights since.
   struct Agreed {

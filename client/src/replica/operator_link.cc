@@ -152,11 +152,11 @@ void OperatorLink::CountStep(uint64_t run_step) {
   effort_due_ = Clock::now() + std::chrono::duration_cast<Clock::duration>(pause);
 }
 
-// Sends the timings now. With local_steps="auto", `model_.global` adds those of the sync itself.
+// Sends the timings now. The engine adds those of the sync itself.
 void OperatorLink::ReportEffort() {
   if (!CanReport()) return;
   report_.effort = meter_.Take();
-  if (model_.global != nullptr) model_.global->Describe(&report_.effort);
+  model_.engine->DescribeEffort(&report_.effort);
   has_changed_ = true;
   Send();
 }

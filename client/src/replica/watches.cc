@@ -9,8 +9,8 @@
 //
 // A call can return only one warning, so further ones are queued for the following calls.
 //
-// A round calls BeforePublish, AfterPublish, BeforeMix and AfterMix. With local_steps="auto",
-// AfterGlobalStep also follows each training step.
+// A round calls BeforePublish, AfterPublish, BeforeMix and AfterMix. AfterStep follows
+// Engine::Step.
 //
 // Identical batches show in samples of each *turn*, the training between two syncs of a weight. If
 // each round carries the whole model, `turn_sampler_` takes these samples, while samples_turns()
@@ -44,11 +44,11 @@ constexpr char kSameBatches[] =
     "nothing from each other: give each its own order of the data. Shuffle with mesh.seed, "
     "under --ddp use a DistributedSampler, and in C take a seed from the replica's name";
 
-// A run that `streams` (with fragments or "auto") restores its own last synced weights. Any other
-// takes a peer's.
-std::string DescribeAnomaly(Anomaly anomaly, bool streams) {
-  const std::string fix = streams ? "so those of the last exchanges have replaced them"
-                                  : "so those of other replicas have replaced them";
+// Unless the peers' snapshots hold the model, a replica restores its own last synced weights.
+std::string DescribeAnomaly(Anomaly anomaly, bool snapshots_hold_model) {
+  const std::string fix = snapshots_hold_model
+                              ? "so those of other replicas have replaced them"
+                              : "so those of the last exchanges have replaced them";
   switch (anomaly) {
     case Anomaly::kNotFinite:
       return "held NaN or infinity, " + fix + ": look for a bad batch or an overflow";
@@ -60,34 +60,6 @@ std::string DescribeAnomaly(Anomaly anomaly, bool streams) {
       return "are suddenly far from those of another replica, which are kept out for now. If that "
              "replica has jumped, its log and its daemon's events name it";
     case Anomaly::kNone:
-      break;
-  }
-  return "";
-}
-
-// The warnings of local_steps="auto".
-std::string DescribeProblem(global::SyncProblem problem) {
-  switch (problem) {
-    case global::SyncProblem::kNoSteps:
-      return "this replica's weights have stopped following the run: nothing of the others' "
-             "training has arrived for a long time, so it trains by itself. Look at its link with "
-             "weightmeshctl links, and at whether the other trainers hang";
-    case global::SyncProblem::kDropped:
-      return "this replica adds nothing to the model: its link is so much slower than the others' "
-             "that its updates come over " +
-             std::to_string(global::kStepsRemembered) +
-             " exchanges late. They would not lower the loss, and are dropped. Give it a faster "
-             "link, "
-             "or take it out of the job";
-    case global::SyncProblem::kUndone:
-      return "this replica's weights have stopped following the run: the script or its optimizer "
-             "overwrites what the mesh changes, so it learns nothing from the others. Change the "
-             "weights in place, or give Mesh the optimizer's copies as master_weights";
-    case global::SyncProblem::kQuantized:
-      return "the run goes on from weights that were rounded to 8 bits, because all replicas with "
-             "the exact ones have gone before this one had them. If that matters, as in "
-             "fine-tuning, resume from one of their checkpoints";
-    case global::SyncProblem::kNone:
       break;
   }
   return "";
@@ -132,7 +104,6 @@ void Watches::AfterMix(const Weights& weights, const RoundDriver& rounds,
                        weightmesh_round* result) {
   const bool has_ended_round = result->round != 0;
   const bool has_pulled = result->segments != 0;  // the round has asked peers for weights
-  const bool is_auto = model_.global != nullptr;  // which has its own detector of identical batches
   if (has_ended_round) ++rounds_mixed_;
   Warn(rounds.anomaly() == Anomaly::kNone ? NewShortfall() : NewAnomaly(rounds.anomaly()), result);
   if (rounding_watch_.has_value()) rounding_watch_->After(weights, rounds_mixed_);
@@ -140,7 +111,7 @@ void Watches::AfterMix(const Weights& weights, const RoundDriver& rounds,
   WarnLater(model_.processor->TakeWarning());
   // The remaining checks concern training, and so not the rounds of a consensus.
   if (rounds.is_agreeing()) return;
-  if (has_ended_round && has_pulled && !is_auto) WatchData(weights, *result, rounds.anomaly());
+  if (has_ended_round && has_pulled) WatchData(weights, *result, rounds.anomaly());
   if (result->pulls[WEIGHTMESH_ARRIVED] != 0) WatchReach(result->out_of_reach);
   // The daemon names a waiter only in a run whose trainers report their steps.
   if (result->warning == nullptr && plan_.counts_steps()) Warn(NewWaiter(), result);
@@ -149,16 +120,14 @@ void Watches::AfterMix(const Weights& weights, const RoundDriver& rounds,
   queued_.erase(queued_.begin());
 }
 
-// Reports what the sync of local_steps="auto" has found.
-void Watches::AfterGlobalStep(const global::Progress& found, weightmesh_round* result) {
+void Watches::AfterStep(StepFindings found, weightmesh_round* result) {
   if (found.anomaly != Anomaly::kNone) Warn(NewAnomaly(found.anomaly), result);
-  std::string problem = DescribeProblem(found.problem);
   if (result->warning == nullptr) {
-    Warn(std::move(problem), result);
+    Warn(std::move(found.warning), result);
   } else {
-    WarnLater(std::move(problem));
+    WarnLater(std::move(found.warning));
   }
-  if (model_.global->TakeSameBatches()) WarnLater(kSameBatches);
+  if (found.has_same_batches) WarnLater(kSameBatches);
 }
 
 // `warning_` keeps the text alive until the next warning.
@@ -182,7 +151,8 @@ std::string Watches::NewAnomaly(Anomaly anomaly) {
   last_anomaly_ = anomaly;
   if (is_repeat) return "";
   return "in step " + std::to_string(model_.steps.own().step) + " the weights of replica " +
-         plan_.request.replica_name + " " + DescribeAnomaly(last_anomaly_, plan_.streams());
+         plan_.request.replica_name + " " +
+         DescribeAnomaly(last_anomaly_, model_.engine->snapshots_hold_model());
 }
 
 std::string Watches::NewShortfall() {
@@ -244,7 +214,7 @@ void Watches::WatchData(const Weights& weights, const weightmesh_round& round, A
     if (turn_sampler_.has_value()) {
       turn_sampler_->ShowTurn(weights, &same_data_watch_);
     } else {
-      model_.stream->ShowTurn(weights, &same_data_watch_);
+      model_.engine->ShowTurn(weights, &same_data_watch_);
     }
   }
   weightmesh_totals totals = {};

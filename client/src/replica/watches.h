@@ -27,9 +27,9 @@ class Watches {
   void Reset(const Weights& weights);
   void BeforePublish(const Weights& weights);
   void BeforeMix(const Weights& weights);
-  // Call these three only after a success. AfterGlobalStep is for the sync of local_steps="auto".
+  // Call these three only after a success.
   void AfterPublish(const Weights& weights, const RoundDriver& rounds, weightmesh_round* result);
-  void AfterGlobalStep(const global::Progress& found, weightmesh_round* result);
+  void AfterStep(StepFindings found, weightmesh_round* result);
   void AfterMix(const Weights& weights, const RoundDriver& rounds, weightmesh_round* result);
   // Keeps a warning, unless it is empty, for the next round that has none of its own.
   void WarnLater(std::string warning);

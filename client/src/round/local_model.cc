@@ -1,16 +1,16 @@
 // Prepares a LocalModel when a trainer connects to its daemon. It validates the tensors, computes
 // their layout in the shared memory (the *arena*), and creates the Processor that does the
-// arithmetic on the CPU or the GPU.
-//
-// A run that sends the whole model in each round needs nothing else. A run *streams* if it sends
-// one fragment per round or uses the wire format mod4 or mod8, and then gets a FragmentStream. With
-// local_steps="auto" it also streams, but gets a GlobalStream.
+// arithmetic on the CPU or the GPU, and the Engine that syncs.
 #include "client/src/round/local_model.h"
 
 #include <numeric>
 #include <system_error>
+#include <utility>
 
 #include "client/src/gpu/gpu_processor.h"
+#include "client/src/sync/fragments/fragment_engine.h"
+#include "client/src/sync/global/global_engine.h"
+#include "client/src/sync/gossip/gossip_engine.h"
 #include "client/src/weights/host_processor.h"
 #include "proto/control_page.h"
 
@@ -31,6 +31,18 @@ Status MakeProcessor(const AttachPlan& plan, const Weights& weights, const Model
                      "pids.max) or, for their stacks, of address space (ulimit -v)");
   }
   return {};
+}
+
+std::unique_ptr<Engine> MakeEngine(const LocalModel& model) {
+  switch (model.plan.request.engine) {
+    case attach::Engine::kGossip:
+      return std::make_unique<GossipEngine>(model.layout.wire, model.flat.get());
+    case attach::Engine::kFragments:
+      return std::make_unique<FragmentEngine>(model.plan, model.layout.arena, model.flat.get());
+    case attach::Engine::kGlobal:
+      return std::make_unique<GlobalEngine>(&model.plan, model.flat.get());
+  }
+  std::unreachable();
 }
 
 }  // namespace
@@ -62,16 +74,16 @@ Status LocalModel::Prepare(const weightmesh_options* options, const weightmesh_t
   return {};
 }
 
-// Creates the processor, and the stream if there is one.
 Status LocalModel::PrepareArithmetic(const Weights& weights) {
   const uint64_t parameters =
       std::reduce(plan.tensor_parameters.begin(), plan.tensor_parameters.end());
-  // The stream then lays out the rounds itself. The processor only copies the whole model in fp32,
-  // as for a joiner, and gets a layout for that.
-  if (plan.streams()) {
+  const bool is_gossip = plan.request.engine == attach::Engine::kGossip;
+  // The other engines lay out their rounds themselves. The processor then only copies the whole
+  // model in fp32, as for a joiner, and gets a layout for that.
+  if (!is_gossip) {
     whole.arena = FirstCopyLayout(EqualSegmentBounds(parameters, layout.arena.segments.size()));
   }
-  ModelLayout& used = plan.streams() ? whole : layout;
+  ModelLayout& used = is_gossip ? layout : whole;
   used.pieces = PieceMap(plan.tensor_parameters, used.arena, used.wire);
   for (const attach::Tensor& tensor : plan.request.tensors) {
     used.is_statistic.push_back(tensor.kind == attach::TensorKind::kStatistic);
@@ -80,13 +92,8 @@ Status LocalModel::PrepareArithmetic(const Weights& weights) {
   if (status.ok()) status = processor->Check(weights);
   if (!status.ok()) return status;
   flat = std::make_unique<FlatWeights>(&plan, processor.get());
-  if (!plan.streams()) return {};
-  if (plan.has_global_model) {
-    global = std::make_unique<GlobalStream>(&plan, flat.get());
-    return global->Prepare(processor.get());
-  }
-  stream = std::make_unique<FragmentStream>(plan, layout.arena, flat.get());
-  return stream->Prepare(processor.get());
+  engine = MakeEngine(*this);
+  return engine->Prepare(processor.get());
 }
 
 // Validates the weights that the trainer passes to a later call.

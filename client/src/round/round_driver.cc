@@ -12,14 +12,13 @@
 // During an *agreement* (the exact average of weightmesh_consensus), rounds run without training,
 // and the trainer *meets* the daemon before each to learn how things stand. The daemons then
 // arrange the rounds as a *tree*. If snapshots are quantized or partial, the rounds are only a
-// *barrier*. With local_steps="auto" (`model_.global`), all rounds are empty. A run that sends one
-// *fragment* of the model per round has `model_.stream`.
+// *barrier*. The Engine decides what a snapshot holds, and how it is mixed.
 //
 // Publish and Mix alternate. An agreement is Meet, then Agree, Publish, Mix and Meet for each
 // round, and EndAgreement. State:
 // - `pending_` is the round between Publish and Mix. Its number is 0 if there is none.
-// - `deliveries_` and `mixes_` have, by segment, the current peer's data and the outcome of its
-//   mix.
+// - `deliveries_` and `mixes_` have the data and the outcome of each pull, at
+//   [peer · segments + segment].
 // - `agreement_` exists during an agreement, and `tree_` has the daemon's orders for a tree round.
 // - `guard_` keeps NaN and sudden jumps from spreading, if `guards_` is true. `anomaly_` is its
 //   finding.
@@ -43,8 +42,8 @@ using control_page::SlotWordState;
 RoundDriver::RoundDriver(LocalModel* model, Session* session)
     : model_(*model),
       session_(*session),
-      deliveries_(model->segments()),
-      mixes_(model->segments()),
+      deliveries_(model->layout.arena.rows()),
+      mixes_(deliveries_.size()),
       is_mixed_(model->segments()),
       is_uneven_(model->segments()),
       newest_round_(model->plan.request.start_round) {}
@@ -138,13 +137,8 @@ Status RoundDriver::Publish(const Weights& weights, RingDaemon ring, weightmesh_
   const SealKey key = {session_.id().high ^ salt_, session_.id().low, next.round, 0};
   std::byte* const slot = session_.arena().Slot(next.slot);
   const uint64_t step = model_.plan.counts_steps() ? model_.steps.own().step : next.round;
-  Status status;
-  if (model_.global == nullptr) {  // otherwise the round is empty
-    const std::optional<uint64_t> trained_step = is_barrier() ? std::nullopt : std::optional(step);
-    status = model_.stream != nullptr
-                 ? model_.stream->Publish(key, trained_step, weights, slot, &anomaly_)
-                 : model_.processor->Publish(key, weights, slot);
-  }
+  const std::optional<uint64_t> trained_step = is_barrier() ? std::nullopt : std::optional(step);
+  const Status status = model_.engine->Publish(key, trained_step, weights, slot, &anomaly_);
   if (!status.ok()) return status;
   if (anomaly_ != Anomaly::kNone) result->healed = 1;
   // A replica whose weights have just jumped lets nobody read them. Otherwise, in lockstep mode,
@@ -165,8 +159,7 @@ Status RoundDriver::Publish(const Weights& weights, RingDaemon ring, weightmesh_
     if (first) agreement_->first_round = next.round;
     session_.commands().PostAgree(next.round, agreement_->distance, first);
   }
-  session_.commands().PostPublish(next.round, next.slot, is_withheld,
-                                  model_.stream != nullptr ? model_.stream->peers_max() : 0);
+  session_.commands().PostPublish(next.round, next.slot, is_withheld, model_.engine->peers_max());
   if (ring == RingDaemon::kNow) session_.link().Ring();
   pending_.published = true;
   guard_.Published(pending_);
@@ -244,7 +237,7 @@ Status RoundDriver::Mix(const Weights& weights, OpenPulls open_pulls, weightmesh
   session_.Send(CommandKind::kCollect, round, may_defer ? 1 : 0);
   const bool begins_agreement = is_agreeing() && agreement_->first_round == round;
   // The agreement's rounds will overwrite the snapshots that show whether the last training jumped.
-  if (guards_ && !model_.plan.streams() && begins_agreement) {
+  if (guards_ && model_.engine->snapshots_hold_model() && begins_agreement) {
     if (Status status = guard_.MeasureLastTraining(weights); !status.ok()) return status;
   }
   Wake wake = AwaitCollected(round, result);
@@ -265,14 +258,7 @@ Status RoundDriver::Mix(const Weights& weights, OpenPulls open_pulls, weightmesh
     std::fill(is_mixed_.begin(), is_mixed_.end(), 0);
     std::fill(is_uneven_.begin(), is_uneven_.end(), 0);
     largest_difference_ = 0;
-    Status status;
-    if (model_.stream != nullptr) {
-      status = MixFragment(weights, result);
-    } else {
-      for (uint32_t nth = 0; status.ok() && nth < model_.layout.arena.peers; ++nth)
-        status = MixCollected(nth, weights, result);
-    }
-    if (!status.ok()) return status;
+    if (Status status = MixCollected(weights, result); !status.ok()) return status;
     result->mixed = is_mixed_.data();
     result->mixed_count = is_mixed_.size();
     if (model_.plan.counts_steps()) {
@@ -293,21 +279,20 @@ Status RoundDriver::Mix(const Weights& weights, OpenPulls open_pulls, weightmesh
   return {};
 }
 
-// Reads the daemon's entry for one segment from its `nth` peer. It sets deliveries_[segment] if
-// there is data to mix, and otherwise the outcome in mixes_[segment].
-void RoundDriver::ReadCollected(uint32_t nth, size_t segment) {
-  const volatile control_page::CollectedSegment& entry =
-      session_.arena().collected()[nth * mixes_.size() + segment];
+// Reads the daemon's entry for one pull. It sets deliveries_[row] if
+// there is data to mix, and otherwise the outcome in mixes_[row].
+void RoundDriver::ReadCollected(size_t row) {
+  const size_t segment = row % model_.segments();
+  const volatile control_page::CollectedSegment& entry = session_.arena().collected()[row];
   const uint32_t delivered = entry.delivered;
   const uint32_t outcome = entry.outcome;
   const uint32_t buffer = entry.buffer;
-  deliveries_[segment].snapshot = nullptr;
-  deliveries_[segment].source_site = static_cast<SourceSite>(entry.source_site);
-  deliveries_[segment].halvings = {entry.halvings.own, entry.halvings.source,
-                                   entry.halvings.next_reader};
-  deliveries_[segment].key = {entry.source_high ^ salt_, entry.source_low, entry.source_round,
-                              segment};
-  SegmentMix& mix = mixes_[segment];
+  deliveries_[row].snapshot = nullptr;
+  deliveries_[row].source_site = static_cast<SourceSite>(entry.source_site);
+  deliveries_[row].halvings = {entry.halvings.own, entry.halvings.source,
+                               entry.halvings.next_reader};
+  deliveries_[row].key = {entry.source_high ^ salt_, entry.source_low, entry.source_round, segment};
+  SegmentMix& mix = mixes_[row];
   mix = {};
   // The entry then gives the reason. An unknown or contradictory one counts as damage.
   if (delivered == 0) {
@@ -320,12 +305,12 @@ void RoundDriver::ReadCollected(uint32_t nth, size_t segment) {
   const uint64_t own_word =
       session_.page().slot_words[pending_.slot].load(std::memory_order_acquire);
   if (buffer < model_.layout.arena.inbox_buffers() && SlotWordRound(own_word) == pending_.round) {
-    deliveries_[segment].snapshot = session_.arena().Inbox(buffer);
+    deliveries_[row].snapshot = session_.arena().Inbox(buffer);
     return;
   }
   mix.outcome = Outcome::kCorrupt;
   mix.blocks_bad = static_cast<uint32_t>(model_.layout.arena.segments[segment].blocks);
-  WriteMixed(nth, segment);
+  session_.WriteMixed(row, mix);
 }
 
 // The weight of a peer in the mix. A barrier mixes only for the sake of replicas that may still
@@ -339,78 +324,57 @@ float RoundDriver::Alpha() const {
                                : static_cast<float>(model_.plan.request.alpha);
 }
 
-// Mixes what each segment has got from its `nth` peer, in a run that sends the whole model.
-Status RoundDriver::MixCollected(uint32_t nth, const Weights& weights, weightmesh_round* result) {
-  for (size_t segment = 0; segment < mixes_.size(); ++segment) ReadCollected(nth, segment);
-  if (model_.global != nullptr) {  // the round is empty, and tells the daemon only the distance
-    if (deliveries_[0].snapshot != nullptr)
-      mixes_[0].difference_squared = 2 * model_.global->Distance() / model_.plan.request.fragments;
-    CountMixed(nth, result);
-    result->transfer_seconds = 1e-6 * static_cast<double>(session_.page().busy_us.load());
-    return {};
-  }
-  const bool must_converge = agreement_.has_value() && !is_barrier();
-  // int8 is so coarse that two snapshots never come within a small epsilon. So an agreement mixes
-  // from the weights themselves, and ends when they are within one quantization step.
-  const bool from_weights = must_converge && model_.layout.wire == WireFormat::kInt8;
-  const std::byte* const own_slot = from_weights ? nullptr : session_.arena().Slot(pending_.slot);
-  Status status = model_.processor->Mix(deliveries_, Alpha(), own_slot, weights, mixes_);
-  if (status.ok() && guards_ && !was_outdated_) status = guard_.Guard(weights);
-  // The healer replaces this replica's NaN and infinities with the peer's values.
-  if (status.ok() && must_converge)
-    status = agreement_->healer.Heal(model_.processor.get(), deliveries_, mixes_, weights);
-  if (status.ok() && tree_.copies) status = CopyArrived(weights);
-  if (status.ok()) CountMixed(nth, result);
-  return status;
-}
-
-// Mixes all peers at once and takes the outer optimizer's step, in a run that sends one fragment of
-// the model per round.
-Status RoundDriver::MixFragment(const Weights& weights, weightmesh_round* result) {
-  const uint32_t peers = model_.layout.arena.peers;
-  fragment_deliveries_.clear();
-  fragment_mixes_.clear();
-  for (uint32_t nth = 0; nth < peers; ++nth) {
-    for (size_t segment = 0; segment < mixes_.size(); ++segment) ReadCollected(nth, segment);
-    fragment_deliveries_.insert(fragment_deliveries_.end(), deliveries_.begin(), deliveries_.end());
-    fragment_mixes_.insert(fragment_mixes_.end(), mixes_.begin(), mixes_.end());
-  }
-  // A replica on a slow link (`halvings` above 0) mixes only a share of its segments in each round.
-  // An outer step would drive the others away.
-  const bool has_outer_step =
-      !agreement_.has_value() && deliveries_.front().halvings.own == 0 &&
-      std::any_of(fragment_deliveries_.begin(), fragment_deliveries_.end(),
-                  [](const Delivery& delivery) { return delivery.snapshot != nullptr; });
-  // Without training, applying the round would only end the fragment's momentum.
-  if (is_barrier()) model_.stream->DropRound();
-  ReachCount reach;
-  Status status = model_.stream->Apply(fragment_deliveries_, Alpha(), has_outer_step, weights,
-                                       fragment_mixes_, &reach);
+Status RoundDriver::MixCollected(const Weights& weights, weightmesh_round* result) {
+  for (size_t row = 0; row < mixes_.size(); ++row) ReadCollected(row);
+  RoundPurpose purpose = is_agreeing() ? RoundPurpose::kAverage : RoundPurpose::kTraining;
+  if (is_barrier()) purpose = RoundPurpose::kBarrier;
+  const Status status =
+      model_.engine->Mix({.purpose = purpose,
+                          .deliveries = deliveries_,
+                          .mixes = mixes_,
+                          .segments = model_.segments(),
+                          .own_snapshot = session_.arena().Slot(pending_.slot),
+                          .alpha = Alpha(),
+                          .guard = [&](size_t peer) { return GuardMix(peer, weights); }},
+                         weights, result);
   if (!status.ok()) return status;
-  for (uint32_t nth = 0; nth < peers; ++nth) {
-    const auto first = static_cast<ptrdiff_t>(nth * mixes_.size());
-    std::copy_n(fragment_deliveries_.begin() + first, mixes_.size(), deliveries_.begin());
-    std::copy_n(fragment_mixes_.begin() + first, mixes_.size(), mixes_.begin());
-    CountMixed(nth, result);
-  }
-  if (!agreement_.has_value()) result->warning = model_.stream->TakeWarning();
-  result->out_of_reach = static_cast<double>(reach.out_of_reach) /
-                         static_cast<double>(std::max<uint64_t>(reach.parameters, 1));
+  CountMixed(result);
   result->transfer_seconds = 1e-6 * static_cast<double>(session_.page().busy_us.load());
   return {};
 }
 
-// Reports the outcomes of the `nth` peer's segments to the daemon, and adds them to `result`.
-void RoundDriver::CountMixed(uint32_t nth, weightmesh_round* result) {
-  for (size_t segment = 0; segment < mixes_.size(); ++segment) {
-    SegmentMix& mix = mixes_[segment];
-    if (deliveries_[segment].snapshot != nullptr) {
+// Follows the mix of one peer's whole snapshot.
+Status RoundDriver::GuardMix(size_t peer, const Weights& weights) {
+  const size_t segments = model_.segments();
+  const auto deliveries = std::span<const Delivery>(deliveries_).subspan(peer * segments, segments);
+  const auto mixes = std::span(mixes_).subspan(peer * segments, segments);
+  Status status = guards_ && !was_outdated_ ? guard_.Guard(deliveries, mixes, weights) : Status{};
+  std::vector<Delivery> arrived;
+  if (is_agreeing()) arrived.assign(deliveries.begin(), deliveries.end());
+  // The healer replaces this replica's NaN and infinities with the peer's values.
+  if (status.ok() && is_agreeing() && !is_barrier())
+    status = agreement_->healer.Heal(model_.processor.get(), arrived, mixes, weights);
+  if (!status.ok() || !tree_.copies) return status;
+  // On the way down the tree, the segments overwrite the weights. Mixing with the weight 1 would
+  // not do, because x + 1·(peer - x) may differ from peer in the last bit.
+  for (size_t segment = 0; segment < segments; ++segment) {
+    if (mixes[segment].outcome != Outcome::kArrived) arrived[segment].snapshot = nullptr;
+  }
+  return model_.processor->Replace(arrived, weights);
+}
+
+// Reports the outcomes of the pulls to the daemon, and adds them to `result`.
+void RoundDriver::CountMixed(weightmesh_round* result) {
+  for (size_t row = 0; row < mixes_.size(); ++row) {
+    const size_t segment = row % model_.segments();
+    SegmentMix& mix = mixes_[row];
+    if (deliveries_[row].snapshot != nullptr) {
       if (is_barrier()) mix = {};  // it is enough that the source has answered
-      WriteMixed(nth, segment);
+      session_.WriteMixed(row, mix);
     }
     // With *halvings*, one of the two replicas is on a slow link, and takes part in only some
     // rounds.
-    if (const PullHalvings halvings = deliveries_[segment].halvings;
+    if (const PullHalvings halvings = deliveries_[row].halvings;
         halvings.own + halvings.source != 0) {
       is_uneven_[segment] = 1;
       result->uneven = is_uneven_.data();
@@ -437,12 +401,15 @@ Status RoundDriver::PullCorruptAgain(Wake* wake, weightmesh_round* result) {
     const uint64_t word = page.tree_delivery.load(std::memory_order_acquire);
     tree_ = TreeDeliveryOfWord(word);
     if (tree_.repeats_left == 0 || !session_.commands().HasRoomForRound()) break;
-    for (size_t segment = 0; segment < mixes_.size(); ++segment) ReadCollected(0, segment);
-    if (Status status = model_.processor->Verify(deliveries_, mixes_); !status.ok()) return status;
+    const size_t segments = model_.segments();  // the tree has one peer
+    for (size_t segment = 0; segment < segments; ++segment) ReadCollected(segment);
+    const Status status = model_.processor->Verify(std::span(deliveries_).first(segments),
+                                                   std::span(mixes_).first(segments));
+    if (!status.ok()) return status;
     bool any_is_corrupt = false;
-    for (size_t segment = 0; segment < mixes_.size(); ++segment) {
+    for (size_t segment = 0; segment < segments; ++segment) {
       if (deliveries_[segment].snapshot == nullptr) continue;
-      WriteMixed(0, segment);
+      session_.WriteMixed(segment, mixes_[segment]);
       any_is_corrupt |= mixes_[segment].outcome == Outcome::kCorrupt;
     }
     if (!any_is_corrupt) break;
@@ -451,16 +418,6 @@ Status RoundDriver::PullCorruptAgain(Wake* wake, weightmesh_round* result) {
         [&] { return page.tree_delivery.load(std::memory_order_acquire) != word; }, result);
   }
   return {};
-}
-
-// Overwrites the weights with the segments that have arrived, on the way down the tree. Mixing with
-// the weight 1 would not do, because x + 1·(peer - x) may differ from peer in the last bit.
-Status RoundDriver::CopyArrived(const Weights& weights) {
-  std::vector<Delivery> arrived = deliveries_;
-  for (size_t segment = 0; segment < arrived.size(); ++segment) {
-    if (mixes_[segment].outcome != Outcome::kArrived) arrived[segment].snapshot = nullptr;
-  }
-  return model_.processor->Replace(arrived, weights);
 }
 
 }  // namespace weightmesh::client

@@ -61,8 +61,7 @@ class RoundDriver {
   // round. Returns false if the wait has ended without an answer. `digest`: of the weights, if
   // wants_digest().
   bool Meet(const std::function<Clock::time_point()>& deadline, uint64_t digest = 0);
-  // In later agreements this replica takes the mean of the others. REQUIRES: the daemon has called
-  // weights outdated, and so knows ConsensusWay::kReceive.
+  // In later agreements this replica takes the mean of the others.
   void OnlyReceive() { only_receives_ = true; }
   // Whether the daemon called the weights outdated before the last publish.
   bool was_outdated() const { return was_outdated_; }
@@ -83,7 +82,7 @@ class RoundDriver {
   // Whether an agreement only waits until all replicas have begun it, because the slots are not
   // exact.
   bool agrees_after_barrier() const {
-    return !model_.plan.has_exact_slots() && model_.plan.request.is_transfer == 0;
+    return !model_.engine->snapshots_are_exact() && model_.plan.request.is_transfer == 0;
   }
 
   // What was wrong with the weights in the last publish or mix, if anything.
@@ -106,38 +105,26 @@ class RoundDriver {
   // The mixing weight of each pull of the collected round.
   float Alpha() const;
   bool is_barrier() const { return agreement_.has_value() && agrees_after_barrier(); }
-  // Mixes all peers in one pass.
-  Status MixFragment(const Weights& weights, weightmesh_round* result);
-  // Tells the daemon and the trainer how the pulls from the nth peer have ended.
-  void CountMixed(uint32_t nth, weightmesh_round* result);
-  // Mixes what came from the nth peer of each segment.
-  Status MixCollected(uint32_t nth, const Weights& weights, weightmesh_round* result);
-  // Sets deliveries_[segment] if the segment was delivered and can be mixed, otherwise
-  // mixes_[segment].
-  void ReadCollected(uint32_t nth, size_t segment);
-  // Tells the daemon how the mix of a delivered segment ended.
-  void WriteMixed(uint32_t nth, size_t segment) {
-    session_.WriteMixed(nth * mixes_.size() + segment, mixes_[segment]);
-  }
+  // Reads all pulls of the collected round, and lets the engine mix them.
+  Status MixCollected(const Weights& weights, weightmesh_round* result);
+  void ReadCollected(size_t row);
+  Status GuardMix(size_t peer, const Weights& weights);
+  // Tells the daemon and the trainer how the pulls have ended.
+  void CountMixed(weightmesh_round* result);
   // Has damaged segments pulled again, because the tree needs all. Sets tree_. `*wake` is that of
   // the last wait for a delivery.
   Status PullCorruptAgain(Wake* wake, weightmesh_round* result);
-  // Overwrites the weights with the segments that have arrived, on the way down the tree.
-  Status CopyArrived(const Weights& weights);
 
   LocalModel& model_;
   Session& session_;
   // Whether guard_ checks the mixes for NaN and jumps.
   const bool guards_ = model_.plan.counts_steps() && model_.plan.request.is_transfer == 0;
-  // Of the mix that runs, one for each segment.
+  // Of the mix that runs, one for each pull.
   std::vector<Delivery> deliveries_;
   std::vector<SegmentMix> mixes_;
-  // The same for each pull of a fragment.
-  std::vector<Delivery> fragment_deliveries_;
-  std::vector<SegmentMix> fragment_mixes_;
   uint64_t salt_ = 0;
   OwnRound pending_;
-  RoundGuard guard_{&model_, &session_, &deliveries_, &mixes_};
+  RoundGuard guard_{&model_, &session_};
   // Of the round that is mixed.
   std::vector<uint8_t> is_mixed_;   // by segment
   std::vector<uint8_t> is_uneven_;  // by segment: this replica or its peer skips rounds

@@ -47,7 +47,10 @@ Anomaly RoundGuard::EndRound(double largest) {
 }
 
 // Runs after the mix with each peer, and corrects the weights if a segment was far or not finite.
-Status RoundGuard::Guard(const Weights& weights) {
+Status RoundGuard::Guard(std::span<const Delivery> deliveries, std::span<SegmentMix> mixes,
+                         const Weights& weights) {
+  deliveries_ = deliveries;
+  mixes_ = mixes;
   const auto is_suspect = [this](const SegmentMix& mix) {
     return mix.outcome == Outcome::kArrived &&
            (!std::isfinite(mix.difference_squared) || jump_guard_.IsFar(mix.difference_squared));
@@ -57,10 +60,10 @@ Status RoundGuard::Guard(const Weights& weights) {
     return status;
   // By segment: the peer's values to take, and this replica's snapshot where it is finite but far
   // from the peer. `distance` is the sum over the latter.
-  std::vector<Delivery> replacements(mixes_.size());
-  std::vector<Delivery> own_far(mixes_.size());
+  std::vector<Delivery> replacements(model_.segments());
+  std::vector<Delivery> own_far(model_.segments());
   double distance = 0;
-  for (size_t segment = 0; segment < mixes_.size(); ++segment) {
+  for (size_t segment = 0; segment < model_.segments(); ++segment) {
     if (!is_suspect(mixes_[segment])) continue;
     if (non_finite_[segment] != 0) {
       replacements[segment] = deliveries_[segment];
@@ -106,7 +109,7 @@ void RoundGuard::RefuseFarSegments(const std::vector<Delivery>& own_far) {
 // With `takes_all`, adds every segment that has arrived to `replacements`. It then updates the
 // distances of all segments that will be replaced.
 void RoundGuard::ChooseReplacements(bool takes_all, std::vector<Delivery>* replacements) {
-  for (size_t segment = 0; segment < mixes_.size(); ++segment) {
+  for (size_t segment = 0; segment < model_.segments(); ++segment) {
     Delivery& replacement = (*replacements)[segment];
     if (takes_all && mixes_[segment].outcome == Outcome::kArrived)
       replacement = deliveries_[segment];
@@ -142,7 +145,7 @@ Status RoundGuard::Measure(const std::vector<Delivery>& segments, const OwnRound
 // How far this replica has moved between its last two snapshots, in `segments` or with null in all.
 Status RoundGuard::MeasureMoves(const std::vector<Delivery>* segments, const Weights& weights,
                                 std::vector<double>* moves) {
-  std::vector<Delivery> before(mixes_.size());
+  std::vector<Delivery> before(model_.segments());
   for (size_t segment = 0; segment < before.size(); ++segment) {
     if (segments != nullptr && (*segments)[segment].snapshot == nullptr) continue;
     before[segment] = OwnSnapshot(previous_, segment);
@@ -195,15 +198,16 @@ Status RoundGuard::ExplainsDistance(const std::vector<Delivery>& far, double dis
 Status RoundGuard::WatchSources(const Weights& weights) {
   // `jump_distances_` has each segment's distance from its source at the last jump, or 0. It counts
   // only if that jump (`jump_round_`) was in the previous round.
-  std::vector<double> before = std::exchange(jump_distances_, std::vector<double>(mixes_.size()));
+  std::vector<double> before =
+      std::exchange(jump_distances_, std::vector<double>(model_.segments()));
   if (jump_round_ != previous_.round) before.clear();
   jump_round_ = newest_.round;
-  std::vector<Delivery> sources(mixes_.size());
+  std::vector<Delivery> sources(model_.segments());
   // Sums of squared distances. `before` is from the previous snapshot to that round's sources,
   // `since` from the same snapshot to this round's, and `difference` from the newest to this
   // round's.
   JumpGuard::Repeat repeat;
-  for (size_t segment = 0; segment < mixes_.size(); ++segment) {
+  for (size_t segment = 0; segment < model_.segments(); ++segment) {
     if (mixes_[segment].outcome != Outcome::kArrived) continue;
     jump_distances_[segment] = mixes_[segment].difference_squared;
     if (before.empty() || before[segment] == 0) continue;

@@ -14,6 +14,7 @@
 
 #include <cstdint>
 #include <optional>
+#include <span>
 #include <vector>
 
 #include "client/src/guards/jump_guard.h"
@@ -31,21 +32,16 @@ struct OwnRound {
 
 class RoundGuard {
  public:
-  // All must outlive this. The two vectors belong to the mix that is under way, and have the peer's
-  // data and the outcome of each segment.
-  RoundGuard(const LocalModel* model, Session* session, const std::vector<Delivery>* deliveries,
-             std::vector<SegmentMix>* mixes)
-      : model_(*model),
-        session_(*session),
-        deliveries_(*deliveries),
-        mixes_(*mixes),
-        non_finite_(mixes->size()) {}
+  // Both must outlive this.
+  RoundGuard(const LocalModel* model, Session* session)
+      : model_(*model), session_(*session), non_finite_(model->segments()) {}
 
   // Call it after each publish.
   void Published(const OwnRound& round);
   // After the mix with each peer: takes the peers' values where the own are unusable, and undoes
-  // the mix where theirs are.
-  Status Guard(const Weights& weights);
+  // the mix where theirs are. The spans have the peer's data and the outcome of each segment.
+  Status Guard(std::span<const Delivery> deliveries, std::span<SegmentMix> mixes,
+               const Weights& weights);
   // `largest` is the largest squared distance of a segment that was mixed. Returns what was wrong
   // in this round, if anything.
   Anomaly EndRound(double largest);
@@ -85,8 +81,8 @@ class RoundGuard {
 
   const LocalModel& model_;
   Session& session_;
-  const std::vector<Delivery>& deliveries_;
-  std::vector<SegmentMix>& mixes_;
+  std::span<const Delivery> deliveries_;  // these two are valid during Guard
+  std::span<SegmentMix> mixes_;
   std::vector<uint8_t> non_finite_;  // by segment
   OwnRound newest_;
   OwnRound previous_;

@@ -76,14 +76,14 @@ Donor::~Donor() {
 }
 
 // Sends one of the equal ranges in which a joiner fetches the weights. One with NaN is not sent.
-Status Donor::SendWeights(uint64_t transfer_id, const LocalModel& model, const Weights& weights) {
+Status Donor::SendWeights(uint64_t transfer_id, const AttachPlan& plan, const FlatWeights& flat,
+                          const Weights& weights) {
   if (!IsInvited(transfer_id)) return {};
-  return Send(model.plan, transfer_id, /*parts=*/1, [&](Parts* parts) {
-    const uint32_t ranges = JoinStretches(model.flat->size());
-    const ParameterRange range =
-        model.flat->Part(static_cast<uint8_t>(transfer_id) % ranges, ranges);
+  return Send(plan, transfer_id, /*parts=*/1, [&](Parts* parts) {
+    const uint32_t ranges = JoinStretches(flat.size());
+    const ParameterRange range = flat.Part(static_cast<uint8_t>(transfer_id) % ranges, ranges);
     std::vector<float> copy(range.count);
-    Status status = model.flat->Read(weights, range.first, copy);
+    Status status = flat.Read(weights, range.first, copy);
     if (!std::ranges::all_of(copy, [](float x) { return std::isfinite(x); })) return status;
     parts->sizes = {copy.size() * sizeof(float)};
     parts->read = [copy = std::move(copy)](uint64_t, uint64_t offset, std::span<std::byte> to) {

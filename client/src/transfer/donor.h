@@ -11,7 +11,7 @@
 #include <memory>
 #include <thread>
 
-#include "client/src/round/local_model.h"
+#include "client/src/model/flat_weights.h"
 #include "client/src/transfer/transfer.h"
 
 namespace weightmesh::client {
@@ -45,7 +45,8 @@ class Donor {
   }
   // Both do nothing unless IsInvited. A lack of memory or threads is no error, because the joiner
   // then asks another replica.
-  Status SendWeights(uint64_t transfer_id, const LocalModel& model, const Weights& weights);
+  Status SendWeights(uint64_t transfer_id, const AttachPlan& plan, const FlatWeights& flat,
+                     const Weights& weights);
   Status SendState(uint64_t transfer_id, const AttachPlan& plan);
 
  private:

@@ -48,7 +48,7 @@ WEIGHTMESH_DEMAND(Access::kMesh, PeerService, GetBlob);
 WEIGHTMESH_DEMAND(Access::kMesh, PeerService, TryBack);
 WEIGHTMESH_DEMAND(Access::kMesh, PeerService, OpenPipe);
 WEIGHTMESH_DEMAND(Access::kMesh, PeerService, AwaitTunnels);
-WEIGHTMESH_DEMAND(Access::kMesh, PeerService, PassLetter);
+WEIGHTMESH_DEMAND(Access::kMesh, PeerService, PassMemberMessage);
 
 #undef WEIGHTMESH_DEMAND
 

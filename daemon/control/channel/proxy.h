@@ -1,7 +1,5 @@
 // Proxy: the HTTP proxy that the environment names, and the addresses that it serves. A daemon that
 // cannot dial another one directly, as in a corporate network, may get through by that proxy.
-//
-// The launcher's proxy.py reads the same forms, to explain why a machine cannot join.
 #pragma once
 
 #include <functional>

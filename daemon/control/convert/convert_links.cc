@@ -74,12 +74,12 @@ absl::StatusOr<PathOffer> PathFromProto(const v1::PathOffer& proto) {
 
 // Reads the list of paths. A daemon without a choice of paths sends none, and has only the
 // transport of transport_address. A path that a list leaves out counts as unavailable at that
-// daemon. A path with an unknown name comes from newer software, and is ignored.
+// daemon. A path with an unknown name is ignored.
 template <typename Proto>
 absl::Status PathsFromProto(const Proto& proto, LinkOffer* offer) {
   if (proto.paths().empty()) return absl::OkStatus();
   ByPath<PathOffer>& paths = offer->paths.emplace();
-  for (PathOffer& path : paths.values) path.problem = "its release does not have this path";
+  for (PathOffer& path : paths.values) path.problem = "it does not offer this path";
   for (const v1::PathOffer& row : proto.paths()) {
     const std::optional<DataPath> path = PathNamed(row.name());
     if (!path.has_value()) continue;

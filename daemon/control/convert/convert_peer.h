@@ -8,6 +8,7 @@
 #include "daemon/control/convert/indirect_probe.h"
 #include "daemon/control/convert/link_offer.h"
 #include "daemon/control/convert/schema_part.h"
+#include "daemon/core/messages/member_message.h"
 #include "daemon/core/messages/run_config.h"
 #include "daemon/core/messages/sync_message.h"
 #include "proto/weightmesh/v1/peer.pb.h"
@@ -23,58 +24,35 @@ v1::Id ToProto(const Id128<Tag>& id) {
   return proto;
 }
 
-v1::Pace ToProto(const Pace& pace);
-Pace FromProto(const v1::Pace& proto);
-v1::GlobalPart ToProto(const mail::Report& part);
-mail::Report FromProto(const v1::GlobalPart& proto);
-
-// The fields that v1::ReplicaInfo and v1::ReplicaDetails share: daemons send each other the id as
-// numbers, and operators see it as text.
-template <typename Proto>
-void SetAllButId(const ReplicaInfo& replica, Proto* proto) {
-  proto->set_name(replica.name);
-  proto->set_state(static_cast<v1::ReplicaState>(replica.state));
-  proto->set_published_round(Value(replica.published_round));
-  proto->set_mixed_round(Value(replica.mixed_round));
-  proto->set_step(replica.record.step);
-  proto->set_life(replica.life);
-  proto->set_active_from(Value(replica.active_from));
-  proto->set_left_at(Value(replica.left_at));
-  proto->set_content_at(Value(replica.content_at));
-  proto->set_stops_after(Value(replica.stops_after));
-  proto->set_consensus_distance(replica.consensus_distance);
-  proto->set_site(replica.site);
-  proto->set_bytes_from_own_site(replica.site_traffic.from_own_site);
-  proto->set_bytes_from_other_sites(replica.site_traffic.from_other_sites);
-  proto->set_bytes_to_other_sites(replica.site_traffic.to_other_sites);
-  if (replica.global_part.parameters != 0)
-    *proto->mutable_global_part() = ToProto(replica.global_part);
-}
-
+// Each sets protocol_version, if its message has one.
 v1::NodeInfo ToProto(const NodeInfo& node);
 v1::RunConfig ToProto(const RunConfig& config);
 v1::FoundingRecord ToProto(const FoundingRecord& record);
-v1::LinkShare ToProto(const LinkShare& share);
-v1::Attendance ToProto(const Attendance& attendance);
+v1::JobRecord ToProto(const JobRecord& record);
+v1::JobState ToProto(const JobState& state);
+v1::SteeringRecord ToProto(const SteeringRecord& record);
+v1::MemberMessage ToProto(const collective::MemberMessage& message);
 v1::ReplicaInfo ToProto(const ReplicaInfo& replica);
-// With protocol_version set to ours.
 v1::SyncMessage ToProto(const SyncMessage& message);
-// With protocol_version set to ours.
 v1::GossipMessage ToProto(const swim::Message& message);
 v1::IndirectProbeRequest ToProto(const IndirectProbeQuery& query);
 v1::IndirectProbeReply ToProto(const IndirectProbeResult& result);
 v1::ConnectRequest ToConnectRequest(const LinkOffer& offer);
 v1::ConnectReply ToConnectReply(const LinkOffer& offer);
-// With protocol_version set to ours.
 v1::SchemaRequest ToProto(const SchemaQuery& query);
 v1::SchemaPart ToProto(const SchemaPart& part);
 
+// These three cut lists and texts to their limits, and leave out rows that they cannot use.
+JobRecord FromProto(const v1::JobRecord& proto);
+Launch FromProto(const v1::Launch& proto);
+SteeringRecord FromProto(const v1::SteeringRecord& proto);
+
+// `field` names the node in the error.
+absl::Status CheckNode(absl::string_view field, const NodeInfo& node);
 absl::StatusOr<NodeInfo> FromProto(const v1::NodeInfo& proto);
 absl::StatusOr<RunConfig> FromProto(const v1::RunConfig& proto);
 absl::StatusOr<FoundingRecord> FromProto(const v1::FoundingRecord& proto);
 // Also checks that replica_id is the one of (run_id, name).
-absl::StatusOr<LinkShare> FromProto(const v1::LinkShare& proto);
-absl::StatusOr<Attendance> FromProto(const v1::Attendance& proto);
 absl::StatusOr<ReplicaInfo> FromProto(const v1::ReplicaInfo& proto, absl::string_view run_id);
 absl::StatusOr<RunState> FromProto(const v1::RunState& proto);
 absl::StatusOr<SyncMessage> FromProto(const v1::SyncMessage& proto);
@@ -86,6 +64,8 @@ absl::StatusOr<LinkOffer> FromProto(const v1::ConnectReply& proto);
 absl::StatusOr<SchemaQuery> FromProto(const v1::SchemaRequest& proto);
 // Checks the data types only; MakeSchema (daemon/mem/schema.h) checks the complete schema.
 absl::StatusOr<SchemaPart> FromProto(const v1::SchemaPart& proto);
+absl::StatusOr<std::shared_ptr<const collective::MemberMessage>> MemberMessageFromProto(
+    const v1::MemberMessage& proto);
 // The run_id of the request.
 absl::StatusOr<std::string> RunIdFromProto(const v1::BlobRequest& proto);
 absl::StatusOr<std::string> BlobFromProto(const v1::BlobReply& proto);

@@ -2,9 +2,6 @@
 // Pure, any thread.
 #pragma once
 
-#include <google/protobuf/message.h>
-#include <google/protobuf/unknown_field_set.h>
-
 #include <cstddef>
 #include <cstdint>
 
@@ -66,16 +63,5 @@ absl::StatusOr<Id> NonZeroId(absl::string_view field, const v1::Id& proto) {
 
 // Zero if the field is missing.
 inline NodeId CalleeFromProto(const v1::Id& proto) { return NodeId{proto.high(), proto.low()}; }
-
-inline Digest DigestFromProto(const v1::Id& proto) { return Digest{proto.high(), proto.low()}; }
-
-// For messages in which an unknown field could change the meaning of the others.
-inline absl::Status CheckNoNewFields(absl::string_view message,
-                                     const google::protobuf::Message& proto) {
-  const google::protobuf::UnknownFieldSet& unknown = proto.GetReflection()->GetUnknownFields(proto);
-  if (unknown.empty()) return absl::OkStatus();
-  return Wrong(message, " has field ", unknown.field(0).number(),
-               ", which this daemon does not know");
-}
 
 }  // namespace weightmesh

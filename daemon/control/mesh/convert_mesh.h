@@ -7,18 +7,13 @@
 #include <vector>
 
 #include "absl/strings/string_view.h"
+#include "daemon/control/convert/field_map.h"
 #include "daemon/control/mesh/mesh_source.h"
 #include "daemon/core/messages/snapshot.h"
 #include "daemon/core/messages/topology_change.h"
 #include "proto/weightmesh/v1/mesh.pb.h"
 
 namespace weightmesh {
-
-// An id as text, as MeshService shows it; empty for zero.
-template <typename Tag>
-std::string IdText(const Id128<Tag>& id) {
-  return id.IsZero() ? "" : id.ToString();
-}
 
 v1::Topology ToProto(const TopologySnapshot& topology);
 v1::Topology ToProtoWithTraffic(const TopologySnapshot& topology);
@@ -32,6 +27,8 @@ v1::ScheduleTable ToProto(const ScheduleSnapshot& table, absl::string_view run_i
 v1::RunList ToProto(const std::vector<RunSnapshot>& runs);
 v1::EventList ToProto(const EventsReport& report);
 v1::DrainReply ToDrainReply(const std::vector<ReplicaSnapshot>& leaving);
+v1::SaveReply ToSaveReply(const SteerResult& result);
+v1::MachineReply ToMachineReply(const SteerResult& result);
 // A link without a path report has an empty transport: it is not connected.
 v1::LinkList ToProto(const LinksReport& report);
 v1::EffectiveConfig ToProto(const ConfigReport& report);

@@ -1,10 +1,7 @@
 // Converts the statistics of replicas for MeshService.
 #include <algorithm>
 
-#include "daemon/control/convert/convert_peer.h"
-#include "daemon/control/mesh/convert_mesh.h"
-#include "daemon/core/base/clean_text.h"
-#include "proto/control_page.h"
+#include "daemon/control/mesh/mesh_maps.h"
 
 namespace weightmesh {
 namespace {
@@ -32,23 +29,6 @@ void AddOutcomes(const OutcomeCounts& counts,
     row->set_outcome(static_cast<v1::Outcome>(outcome));
     row->set_count(counts[outcome]);
   }
-}
-
-void AddCounters(const ReplicaStatistics& statistics, v1::ReplicaStats* proto) {
-  proto->set_rounds_published(statistics.rounds_published);
-  proto->set_publishes_skipped(statistics.publishes_skipped);
-  proto->set_rounds_collected(statistics.rounds_collected);
-  AddOutcomes(statistics.pulls, proto->mutable_pulls());
-  proto->set_redirects(statistics.redirects);
-  proto->set_bytes_received(statistics.bytes_received);
-  proto->set_bytes_sent(statistics.bytes_sent);
-  proto->set_segments_read(statistics.segments_read);
-  proto->set_requests_late(statistics.requests_late);
-  proto->set_segments_published(statistics.segments_published);
-  *proto->mutable_pull_time_us() = ToProto(statistics.pull_time_us);
-  *proto->mutable_round_time_us() = ToProto(statistics.round_time_us);
-  *proto->mutable_staleness() = ToProto(statistics.staleness);
-  proto->set_consensus_distance(statistics.consensus_distance);
 }
 
 // Only replicas from which this one has pulled, by rank.
@@ -79,25 +59,9 @@ void AddSegments(const ReplicaStatistics& statistics, v1::ReplicaStats* proto) {
 
 void FillReplica(const ReplicaStatsReport& report, bool with_segments, v1::ReplicaStats* proto) {
   const ReplicaStatsSnapshot& snapshot = report.snapshot;
-  proto->set_run_id(snapshot.run_id);
-  proto->set_replica_id(IdText(snapshot.info.replica_id));
-  proto->set_name(snapshot.info.name);
-  proto->set_state(static_cast<v1::ReplicaState>(snapshot.info.state));
-  proto->set_round(Value(snapshot.info.published_round));
-  proto->set_step(snapshot.info.record.step);
-  AddCounters(snapshot.statistics, proto);
-  proto->set_consensus_distance_is_bound(snapshot.consensus_distance_is_bound);
-  proto->set_view_agreement(snapshot.view_agreement);
-  proto->set_shortfall(snapshot.shortfall);
-  if (snapshot.info.global_part.parameters != 0)
-    *proto->mutable_global_part() = ToProto(snapshot.info.global_part);
-  for (const ReportedScalar& scalar : report.scalars) {
-    v1::Scalar* row = proto->add_scalars();
-    row->set_name(CleanText(scalar.name, control_page::kScalarNameBytesMax));
-    row->set_value(scalar.value);
-  }
-  proto->set_snapshot_memory(report.snapshot_memory);
-  proto->set_snapshot_memory_reason(report.snapshot_memory_reason);
+  *proto = Encode<v1::ReplicaStats>(report);
+  proto->MergeFrom(Encode<v1::ReplicaStats>(snapshot.statistics));
+  AddOutcomes(snapshot.statistics.pulls, proto->mutable_pulls());
   AddSources(snapshot, proto);
   if (with_segments) AddSegments(snapshot.statistics, proto);
 }
@@ -115,11 +79,7 @@ v1::Histogram ToProto(const Histogram& histogram) {
 }
 
 v1::Stats ToProto(const StatsReport& report, bool with_segments) {
-  v1::Stats proto;
-  proto.set_node_id(IdText(report.node));
-  proto.set_uptime_ms(std::max<int64_t>(0, absl::ToInt64Milliseconds(report.uptime)));
-  proto.set_answers_unasked(report.answers_unasked);
-  proto.set_nodes_lost(report.nodes_lost);
+  auto proto = Encode<v1::Stats>(report);
   for (uint32_t reason = 0; reason < kFrameRefusalCount; ++reason) {
     const uint64_t count = report.frames_refused[reason];
     if (count == 0) continue;
@@ -133,11 +93,7 @@ v1::Stats ToProto(const StatsReport& report, bool with_segments) {
   }
   for (const auto& [run_id, scalars] : report.run_scalars) {
     for (const RunScalar& scalar : scalars) {
-      v1::RunScalar* row = proto.add_run_scalars();
-      row->set_run_id(run_id);
-      row->set_name(scalar.name);
-      row->set_mean(scalar.mean);
-      row->set_replicas(scalar.replicas);
+      (*proto.add_run_scalars() = Encode<v1::RunScalar>(scalar)).set_run_id(run_id);
     }
   }
   return proto;

@@ -356,11 +356,11 @@ void PeerClient::GetBlob(absl::string_view address, const NodeInfo& self, const 
       [](const v1::BlobReply& answer) { return BlobFromProto(answer); }, std::move(done));
 }
 
-void PeerClient::PassLetter(absl::string_view address, v1::Letter letter, absl::Duration timeout,
-                            Done<v1::LetterReply> done) {
+void PeerClient::PassMemberMessage(absl::string_view address, v1::MemberMessage message,
+                                   absl::Duration timeout, Done<v1::MemberReply> done) {
   impl_->Make(
-      "PassLetter", &AsyncStub::PassLetter, address, std::move(letter), timeout,
-      [](const v1::LetterReply& answer) { return absl::StatusOr<v1::LetterReply>(answer); },
+      "PassMemberMessage", &AsyncStub::PassMemberMessage, address, std::move(message), timeout,
+      [](const v1::MemberReply& answer) { return absl::StatusOr<v1::MemberReply>(answer); },
       std::move(done));
 }
 

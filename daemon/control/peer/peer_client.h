@@ -76,8 +76,8 @@ class PeerClient {
   void TryBack(absl::string_view address, v1::TryBackRequest request, absl::Duration timeout,
                Done<v1::TryBackReply> done);
 
-  void PassLetter(absl::string_view address, v1::Letter letter, absl::Duration timeout,
-                  Done<v1::LetterReply> done);
+  void PassMemberMessage(absl::string_view address, v1::MemberMessage message,
+                         absl::Duration timeout, Done<v1::MemberReply> done);
 
   // Probe, for what its whole reply says of the way there. With `padding_bytes` it has a connection
   // of its own, which large packets that vanish would block.

@@ -49,7 +49,7 @@ class PeerHandler {
   virtual void OnTryBack(v1::TryBackRequest request, Done<v1::TryBackReply> done) = 0;
   // Answers when the core has the message. Aborted: it does not know the sender.
   virtual void OnMemberMessage(std::shared_ptr<const collective::MemberMessage> message,
-                               Done<v1::LetterReply> done) = 0;
+                               Done<v1::MemberReply> done) = 0;
 };
 
 }  // namespace weightmesh

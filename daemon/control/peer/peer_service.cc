@@ -16,7 +16,6 @@
 #include "daemon/control/base/address.h"
 #include "daemon/control/base/message_limits.h"
 #include "daemon/control/base/unary_reply.h"
-#include "daemon/control/convert/convert_letter.h"
 #include "daemon/control/convert/convert_links.h"
 #include "daemon/control/convert/convert_peer.h"
 #include "daemon/control/convert/protocol_version.h"
@@ -74,7 +73,7 @@ using MembershipMethods = Rpc::WithCallbackMethod_Sync<Rpc::WithCallbackMethod_G
 using UnaryMethods = Rpc::WithCallbackMethod_Connect<
     Rpc::WithCallbackMethod_GetSchema<Rpc::WithCallbackMethod_GetBlob<
         Rpc::WithCallbackMethod_TryBack<Rpc::WithCallbackMethod_AwaitTunnels<
-            Rpc::WithCallbackMethod_PassLetter<MembershipMethods>>>>>>;
+            Rpc::WithCallbackMethod_PassMemberMessage<MembershipMethods>>>>>>;
 
 class PeerServiceImpl final : public Rpc::WithRawCallbackMethod_OpenPipe<UnaryMethods> {
  public:
@@ -150,9 +149,9 @@ class PeerServiceImpl final : public Rpc::WithRawCallbackMethod_OpenPipe<UnaryMe
                  std::identity());
   }
 
-  grpc::ServerUnaryReactor* PassLetter(grpc::CallbackServerContext* context,
-                                       const v1::Letter* request,
-                                       v1::LetterReply* response) override {
+  grpc::ServerUnaryReactor* PassMemberMessage(grpc::CallbackServerContext* context,
+                                              const v1::MemberMessage* request,
+                                              v1::MemberReply* response) override {
     return Serve(*context, *request, response, MemberMessageFromProto,
                  &PeerHandler::OnMemberMessage, std::identity());
   }

@@ -60,6 +60,7 @@ class Socket {
       setsockopt(descriptor_, SOL_SOCKET, SO_RCVTIMEO, &limit, sizeof limit);
       setsockopt(descriptor_, SOL_SOCKET, SO_SNDTIMEO, &limit, sizeof limit);
       is_connected_ = connect(descriptor_, one->ai_addr, one->ai_addrlen) == 0;
+      error_ = errno;
     }
   }
   ~Socket() { Close(); }
@@ -67,6 +68,7 @@ class Socket {
   Socket& operator=(const Socket&) = delete;
 
   bool is_connected() const { return is_connected_; }
+  int error() const { return error_; }  // why it is not connected
   int descriptor() const { return descriptor_; }
 
  private:
@@ -76,6 +78,7 @@ class Socket {
 
   int descriptor_ = -1;
   bool is_connected_ = false;
+  int error_ = ENOENT;
 };
 
 // Whether the port turns down a plaintext gRPC caller, as a port with TLS does. A plaintext port
@@ -104,7 +107,7 @@ void ShowCertificate(const TlsMaterial& own, SSL* connection) {
 }
 
 // Checks the daemon's certificate as this side does.
-absl::Status CheckShown(SSL* connection, const TlsMaterial& own) {
+absl::StatusOr<Identity> CheckShown(SSL* connection, const TlsMaterial& own) {
   CertificateList chain;
   const STACK_OF(X509)* const shown = SSL_get_peer_cert_chain(connection);
   for (int k = 0; k < sk_X509_num(shown); ++k) {
@@ -118,9 +121,7 @@ absl::Status CheckShown(SSL* connection, const TlsMaterial& own) {
   if (!good.ok()) return good;
   const absl::StatusOr<Identity> identity = IdentityOf(*chain.front());
   if (!identity.ok()) return identity.status();
-  if (identity->role == Role::kPeer && identity->domain == own.identity.domain) {
-    return absl::OkStatus();
-  }
+  if (identity->role == Role::kPeer && identity->domain == own.identity.domain) return identity;
   return absl::UnauthenticatedError(
       absl::StrCat("it is of ", Describe(*identity), " in trust domain \"", identity->domain,
                    "\", not of a peer in \"", own.identity.domain, "\""));
@@ -138,12 +139,14 @@ bool IsRefused(SSL* connection) {
 
 HandshakeResult Judge(SSL* connection, const TlsMaterial* own) {
   ERR_clear_error();
+  errno = 0;
   const bool speaks_tls = SSL_connect(connection) == 1;
+  const int cause = errno != 0 ? errno : EPROTO;
   const unsigned long error = ERR_peek_error();
   if (!speaks_tls) {
     const bool is_plaintext =
         ERR_GET_LIB(error) == ERR_LIB_SSL && ERR_GET_REASON(error) == SSL_R_WRONG_VERSION_NUMBER;
-    if (own == nullptr || !is_plaintext) return {HandshakeFault::kNone, "", errno != EAGAIN};
+    if (own == nullptr || !is_plaintext) return {HandshakeFault::kNone, "", cause != EAGAIN, cause};
     return {
         HandshakeFault::kSpeaksPlaintext,
         "speaks plaintext, and this side TLS; all daemons of a mesh need certificates, or none"};
@@ -154,11 +157,13 @@ HandshakeResult Judge(SSL* connection, const TlsMaterial* own) {
         "speaks TLS, and this side plaintext; give this side a certificate of the mesh (--tls), "
         "or its token (--token-file)"};
   }
-  if (const absl::Status good = CheckShown(connection, *own); !good.ok()) {
+  const absl::StatusOr<Identity> shown = CheckShown(connection, *own);
+  if (!shown.ok()) {
     return {HandshakeFault::kItsCertificate,
-            absl::StrCat("has a certificate that is refused: ", good.message())};
+            absl::StrCat("has a certificate that is refused: ", shown.status().message())};
   }
-  if (!IsRefused(connection)) return {};
+  if (!IsRefused(connection))
+    return {.text = "", .name = shown->name, .own_host = OwnEndOf(SSL_get_fd(connection)).host};
   return {
       HandshakeFault::kOwnCertificate,
       absl::StrCat("refuses the certificate of ", Describe(own->identity),
@@ -166,10 +171,11 @@ HandshakeResult Judge(SSL* connection, const TlsMaterial* own) {
                    "that daemon says which")};
 }
 
-HandshakeResult ShakeHands(const HostPort& address, const TlsMaterial* own,
-                           absl::Duration timeout) {
+HandshakeResult ShakeHands(const HostPort& address, const TlsMaterial* own, absl::Duration timeout,
+                           const std::function<bool(int)>& prepare) {
   const Socket socket(address, timeout);
-  if (!socket.is_connected()) return {HandshakeFault::kNone, "", /*is_closed=*/true};
+  if (!socket.is_connected() || (prepare != nullptr && !prepare(socket.descriptor())))
+    return {HandshakeFault::kNone, "", /*is_closed=*/true, socket.error()};
   const OpensslPtr<SSL_CTX> context(SSL_CTX_new(TLS_client_method()));
   SSL_CTX_set_min_proto_version(context.get(), TLS1_3_VERSION);
   const OpensslPtr<SSL> connection(SSL_new(context.get()));
@@ -185,7 +191,7 @@ HandshakeResult ShakeHands(const HostPort& address, const TlsMaterial* own,
 }  // namespace
 
 HandshakeResult TryHandshake(const HostPort& address, const TlsMaterial* own,
-                             absl::Duration timeout) {
+                             absl::Duration timeout, const std::function<bool(int)>& prepare) {
   const NoSigpipe guard;
   if (own == nullptr) {
     const Socket plain(address, timeout);
@@ -193,11 +199,11 @@ HandshakeResult TryHandshake(const HostPort& address, const TlsMaterial* own,
     // A plaintext daemon would take the handshake for a caller with TLS, and warn of it.
     if (!RejectsPlaintext(plain.descriptor())) return {};
   }
-  HandshakeResult result = ShakeHands(address, own, timeout);
+  HandshakeResult result = ShakeHands(address, own, timeout, prepare);
   if (result.fault != HandshakeFault::kOwnCertificate) return result;
   // A daemon that ends closes the connection, too. But it does not accept a second one.
   absl::SleepFor(kSecondTryAfter);
-  return ShakeHands(address, own, timeout);
+  return ShakeHands(address, own, timeout, prepare);
 }
 
 }  // namespace weightmesh

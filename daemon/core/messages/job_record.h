@@ -1,5 +1,5 @@
 // What the launcher, its daemon and the other daemons exchange about a job. Plain data, which
-// mirrors proto/weightmesh/v1/job.proto (`first_node` is its `opener`).
+// mirrors proto/weightmesh/v1/job.proto.
 //
 // A *launch* is one execution of `weightmesh run`, which starts a daemon and trainers on one
 // machine. A *job* is all launches that train together. The *first machine* starts the job, and all

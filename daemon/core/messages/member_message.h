@@ -6,7 +6,7 @@
 // rank. The only collective is an all-gather of bytes, which a `Key` identifies. Members also wait
 // for each other at numbered *barriers* between training steps.
 //
-// On the wire a MemberMessage is a v1::Letter, which may be lost, duplicated or reordered.
+// A MemberMessage may be lost, duplicated or reordered.
 #pragma once
 
 #include <algorithm>

@@ -84,37 +84,19 @@ absl::Status CheckDerivedTimes(const DerivedTimes& times) {
 }
 
 Digest FoundingDigest(const FoundingRecord& record) {
-  ByteWriter out;
-  out.U64(record.config.seed);
-  out.U32(static_cast<uint32_t>(record.config.schedule));
-  out.U32(static_cast<uint32_t>(record.config.mode));
-  out.U32(static_cast<uint32_t>(record.config.wire));
-  out.F64(record.config.alpha);
-  out.U64(absl::ToInt64Milliseconds(record.config.round_deadline));
-  out.U32(record.config.replicas_min);
-  out.U32(record.config.staleness_rounds_max);
-  // Releases without replicas_max do not hash it. So it is left out where it is not used.
-  if (record.config.replicas_max != 0) out.U32(record.config.replicas_max);
-  out.U64(record.schema_digest.high);
-  out.U64(record.schema_digest.low);
-  out.U64(record.weights_digest.high);
-  out.U64(record.weights_digest.low);
-  out.U64(Value(record.start_round));
-  out.U64(record.parameters);
-  out.U32(record.segments);
-  if (record.config.peers != 1) out.U64(record.config.peers);  // as replicas_max
-  if (record.config.counts_steps) {
-    out.Text(record.config.settings);
-    out.U32(record.config.is_transfer ? 1 : 0);
-  }
-  if (record.config.fragments != 0) out.U32(record.config.fragments);
-  return Hash128(out.Take());
+  const RunConfig& config = record.config;
+  return Hash128(ToBytes(config.seed, config.schedule, config.mode, config.wire, config.alpha,
+                         absl::ToInt64Milliseconds(config.round_deadline), config.replicas_min,
+                         config.staleness_rounds_max, config.replicas_max, config.peers,
+                         config.counts_steps, config.settings, config.is_transfer, config.fragments,
+                         config.engine, record.schema_digest, record.weights_digest,
+                         record.start_round, record.parameters, record.segments));
 }
 
 namespace {
 
-constexpr char kOtherRelease[] =
-    " (the defaults differ between languages and releases: install one release on all machines)";
+constexpr char kOtherLanguage[] =
+    " (Python always counts steps, and C++ only if its options say so)";
 
 // weightmesh_options.allow_different_init, which led to this digest.
 int AllowDifferentInit(const Digest& weights_digest) {
@@ -131,7 +113,7 @@ std::string DescribeDifference(const FoundingRecord& here, const FoundingRecord&
   const RunConfig& a = here.config;
   const RunConfig& b = in_the_run.config;
   if (a.counts_steps != b.counts_steps) {
-    return differ("RunConfig.counts_steps", a.counts_steps, b.counts_steps) + kOtherRelease;
+    return differ("RunConfig.counts_steps", a.counts_steps, b.counts_steps) + kOtherLanguage;
   }
   if (a.settings != b.settings) {
     return absl::StrCat("the trainer's settings are '", a.settings, "' here and '", b.settings,
@@ -146,6 +128,9 @@ std::string DescribeDifference(const FoundingRecord& here, const FoundingRecord&
   }
   if (a.mode != b.mode) return differ("RunConfig.mode", ModeName(a.mode), ModeName(b.mode));
   if (a.wire != b.wire) return differ("RunConfig.wire", WireName(a.wire), WireName(b.wire));
+  if (a.engine != b.engine) {
+    return differ("RunConfig.engine", std::to_underlying(a.engine), std::to_underlying(b.engine));
+  }
   if (a.fragments != b.fragments) return differ("RunConfig.fragments", a.fragments, b.fragments);
   if (a.peers != b.peers) return differ("RunConfig.peers", a.peers, b.peers);
   if (a.alpha != b.alpha) return differ("RunConfig.alpha", a.alpha, b.alpha);
@@ -168,7 +153,7 @@ std::string DescribeDifference(const FoundingRecord& here, const FoundingRecord&
   if (here.segments != in_the_run.segments) {
     const bool one_is_default = here.segments == 18 || in_the_run.segments == 18;
     return differ("the number of segments", here.segments, in_the_run.segments) +
-           (one_is_default ? kOtherRelease : "");
+           (one_is_default ? kOtherLanguage : "");
   }
   if (here.schema_digest != in_the_run.schema_digest) {
     return differ("the schema (tensor names, shapes, kinds, ties, order, segment bounds)",
@@ -183,7 +168,7 @@ std::string DescribeDifference(const FoundingRecord& here, const FoundingRecord&
     if (allowed_here != allowed_in_the_run) {
       const bool both_take_first = std::min(allowed_here, allowed_in_the_run) >= 2;
       return differ("allow_different_init", allowed_here, allowed_in_the_run) +
-             (both_take_first ? kOtherRelease : "");
+             (both_take_first ? kOtherLanguage : "");
     }
     return "the initial weights differ from the run's (start all replicas from one seed or "
            "checkpoint, or set allow_different_init)";

@@ -10,7 +10,6 @@
 #include "daemon/core/base/ids.h"
 #include "proto/arena_layout.h"
 #include "proto/attach.h"
-#include "proto/global_settings.h"
 
 namespace weightmesh {
 
@@ -42,10 +41,11 @@ struct RunConfig {
   std::string settings = {};
   bool is_transfer = false;
   uint32_t fragments = 0;  // 0: none
+  attach::Engine engine = attach::Engine::kGossip;
 
   // The rounds in which every parameter has one turn.
   uint32_t cycle_rounds() const { return fragments == 0 ? 1 : fragments; }
-  bool has_global_model() const { return NamesGlobalModel(settings); }
+  bool has_global_model() const { return engine == attach::Engine::kGlobal; }
 };
 
 // InvalidArgument names the first field out of range, its value and its range.

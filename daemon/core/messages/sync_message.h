@@ -149,6 +149,9 @@ struct RunState {
   std::string unread_reason;
   uint64_t origin = 0;
   uint32_t holders = 0;
+
+  // The digest is sent only in the place of the list.
+  uint64_t SentFoundersDigest() const { return founders.empty() ? founders_digest : 0; }
 };
 
 // A part of a message that was left out, because this release cannot read it, or it is impossible.

@@ -1,6 +1,5 @@
 /* Compiles weightmesh.h as C99 and uses its initializer; linked into client_abi_test. */
 #include "weightmesh/course.h"
-#include "weightmesh/outer.h"
 #include "weightmesh/resume.h"
 #include "weightmesh/retry.h"
 #include "weightmesh/saving.h"

@@ -1,6 +1,6 @@
 // Pins the bytes of every message of the global model's protocol
 // (client/src/sync/global/format/message.h). A change that fails this test needs a new protocol
-// number in proto/global_settings.h.
+// number in proto/protocol_version.h.
 //
 // Replicas send each other *updates* for a slice of the model (a *segment*), and its owner answers
 // with an outer *step*. The other messages repair losses and agree on exact averages. A *tag*

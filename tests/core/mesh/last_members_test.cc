@@ -111,8 +111,7 @@ TEST_F(LastMembersTest, OnlyNodesThatHaveSentAMessageAreKept) {
   Advance(absl::Seconds(10));
   EXPECT_EQ(times_kept_, 0) << "nobody is known";
   Hear(2);
-  SyncMessage hearsay;  // mentions node 9, which has not sent a message itself
-  harness_.Step(LinkOffered{harness_.InfoOf(9)});
+  harness_.Step(LinkOffered{harness_.InfoOf(9)});  // node 9 has not sent a message itself
   Advance(absl::Seconds(2));
   EXPECT_EQ(times_kept_, 1);
   EXPECT_EQ(kept_, std::vector<LastMember>{MemberOf(2)});

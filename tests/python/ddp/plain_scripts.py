@@ -255,7 +255,7 @@ def uneven():
         learner.train(10)
         time.sleep(0 if RANK else 7)
         learner.train(20)
-        (mesh,) = sys.modules["weightmesh._mesh.mesh"]._meshes.values()
+        (mesh,) = sys.modules["weightmesh._mesh.replicas"]._meshes.values()
         note("round", [mesh.steps, mesh._replica.totals.last_round])
         learner.train(10 * RANK)
     dist.barrier()

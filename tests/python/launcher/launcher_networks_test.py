@@ -1,15 +1,12 @@
 """Tests jobs in network namespaces: behind an HTTP proxy or with changing addresses.
 
-Each of four namespaces is a machine, with real launchers. ProxyForms checks that the launcher
-parses the proxy variables exactly as the daemon does, from a shared table of cases.
+Each of four namespaces is a machine, with real launchers.
 """
 
 import functools
-import os
 import signal
 import sys
 import unittest
-from unittest import mock
 
 from daemons import CHECKOUT
 from launcher.jobs import JOB_IS_OVER
@@ -17,8 +14,6 @@ from launcher.launcher_test import TOKEN, LauncherTest
 from launcher.launches import TRAINER, Launch, eventually
 from machine import needs
 
-from weightmesh.launcher.host import proxy
-from weightmesh.launcher.host.addresses import parse_address
 
 sys.path.insert(0, str(CHECKOUT / "client/python/examples"))
 
@@ -27,28 +22,6 @@ from machines import Machines, address  # noqa: E402
 # The machine that runs the proxy.
 PROXY_MACHINE = 3
 URL = f"http://me%40corp:se%3Acret@{address(PROXY_MACHINE)}:3128/"
-
-
-class ProxyForms(unittest.TestCase):
-    def rows(self, kind):
-        lines = (CHECKOUT / "tests/config/proxy_forms.txt").read_text().splitlines()
-        rows = [line.split("|")[1:] for line in lines if line.startswith(kind)]
-        self.assertTrue(rows)
-        return rows
-
-    def test_the_url_is_read_as_the_daemon_reads_it(self):
-        for url, place, credentials in self.rows("url"):
-            with self.subTest(url), mock.patch.dict(os.environ, clear=True, HTTPS_PROXY=url):
-                if place:
-                    self.assertEqual(proxy._find(), (parse_address(place, 0), credentials.encode()))
-                else:
-                    self.assertRaises(proxy.ProxyError, proxy._find)
-
-    def test_the_exceptions_are_read_as_the_daemon_reads_them(self):
-        for entries, target, is_served in self.rows("except"):
-            variables = mock.patch.dict(os.environ, clear=True, https_proxy="a", NO_PROXY=entries)
-            with self.subTest(entries), variables:
-                self.assertEqual(proxy.serves(parse_address(target, 0)), is_served == "yes")
 
 
 class NetworkTest(LauncherTest):

@@ -20,7 +20,6 @@ import gpus
 from meshes import MeshTest, in_threads
 
 from weightmesh._model import devices, pieces
-from weightmesh._mesh.outer_optimizer import OuterOptimizer
 from weightmesh._values.values import Simplifier
 
 STREAMS = {"local_steps": 4, "local_steps_from": 0, "fragments": 4, "wire": "mod8"}
@@ -126,13 +125,11 @@ class Costs(MeshTest):
 
     def test_temporary_values_are_smaller_than_a_large_tensor(self):
         self.enterContext(mock.patch.object(pieces, "BATCH_ELEMENTS_MAX", 1 << 13))
-        model, outer = filled(1, elements=1 << 18, dtype=torch.half), OuterOptimizer(None, None)
-        with self.mesh(model, "a") as mesh:
-            outer.begin(mesh._weights.averaged())
+        model = filled(1, elements=1 << 18, dtype=torch.half)
+        with self.mesh(model, "a", local_steps=1, local_steps_from=0) as mesh:
             torch.cuda.reset_peak_memory_stats()
             before = torch.cuda.memory_allocated()
             mesh.step()
-            outer.step(mesh._weights.averaged())
             self.assertLess(torch.cuda.max_memory_allocated() - before, model[0].nbytes)
 
 

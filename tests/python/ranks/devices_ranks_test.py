@@ -26,10 +26,10 @@ from torch.distributed.fsdp import fully_shard
 
 from integrations.frameworks import FrameworkTest
 
-from weightmesh._native.library import CUDA
 from weightmesh._values.values import local_part
 from weightmesh.integrations.lightning import MeshCallback as LightningCallback
 from weightmesh.integrations.transformers import MeshCallback as TransformersCallback
+from weightmesh._native import declarations as c
 
 Trainer = transformers.Trainer  # imported here, and not in each fork
 HAS_NCCL = not gpus.IS_DOUBLE and gpus.COUNT > 1
@@ -83,7 +83,7 @@ class Devices(FrameworkTest):
                 torch.cuda.set_device(rank % gpus.COUNT)
             with gpus.old_driver() if way == "host copies" else contextlib.nullcontext():
                 mesh, model = train(device, replica, folder)
-            self.assertEqual(mesh._weights.memory == CUDA, way == "kernels")
+            self.assertEqual(mesh._weights.memory == c.CUDA, way == "kernels")
             self.assertEqual(mesh._weights.has_host_copies, way == "host copies")
             return model.history, model.own_values()
 

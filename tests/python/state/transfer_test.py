@@ -16,7 +16,6 @@ import numpy
 
 from meshes import SECONDS_MAX, MeshTest, in_threads
 
-from weightmesh._native import library as _library
 from weightmesh._native.transfer import (
     InvalidTransfer,
     Parts,
@@ -24,12 +23,13 @@ from weightmesh._native.transfer import (
     TransferError,
 )
 from weightmesh._values.packing import STATE, Packed
+from weightmesh._native import declarations as c
 
 
 class TransferTest(MeshTest):
     def options(self, k, daemon=None):
         socket = (daemon or self.daemon).socket.encode()
-        return _library.Options(socket_path=socket, run_id=b"run", replica_name=b"r%d" % k)
+        return c.Options(socket_path=socket, run_id=b"run", replica_name=b"r%d" % k)
 
     def meeting(self, **fields):
         return Transfer(

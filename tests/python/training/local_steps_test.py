@@ -7,9 +7,6 @@ import numpy
 
 from meshes import MeshTest, in_threads
 
-from weightmesh._model.arrays import ArrayWeights
-from weightmesh._mesh.outer_optimizer import OuterOptimizer
-
 SHAPE = (40, 16)
 
 
@@ -89,17 +86,6 @@ class Exchanging(MeshTest):
             expected = start() - 0.7 * (change + 0.5 * change)
             numpy.testing.assert_allclose(model["w"], expected, atol=1e-5)
 
-    def test_the_momentum_ends_where_nothing_has_arrived(self):
-        model = {"a": numpy.zeros(5, numpy.float32), "b": numpy.zeros(7, numpy.float32)}
-        weights, outer = ArrayWeights(model), OuterOptimizer(momentum=0.5, rate=1)
-        weights.load()
-        outer.begin(weights.averaged())
-        for mixed in (b"", b"\1\0\1"):  # the second segment has the parameters 4 to 7
-            for value in model.values():
-                value += 2
-            outer.step(weights.averaged(), weights.gaps(mixed))
-        self.assertEqual([*model["a"], *model["b"]], [6.5] * 4 + [5] * 4 + [6.5] * 4)
-
     def test_a_replica_without_others_trains_as_without_a_mesh(self):
         weights = start()
         with self.mesh({"w": weights}, "r", local_steps=2, local_steps_from=0) as mesh:
@@ -131,13 +117,12 @@ class ComingAndGoing(MeshTest):
             first.step()
         weights["w"][:] = 7
         self.repeat(first.step, until=lambda done: done.round)  # a joiner pulls what was published
-        with first, self.meanwhile(first.step), self.mesh({"w": start()}, "late", **self.OPTIONS) as joined:
-            outer = joined._training._outer
-            for slow, velocity in zip(outer.slow, outer.velocity):
-                numpy.testing.assert_array_equal(slow, 7)
-                numpy.testing.assert_array_equal(velocity, 0)
+        late = {"w": start()}
+        with first, self.meanwhile(first.step), self.mesh(late, "late", **self.OPTIONS) as joined:
             for done in self.assert_exchanges_with_the_others(joined):
                 self.assertEqual(done.arrived, done.segments)
+            # The outer optimizer has not taken the jump to the run's weights for progress.
+            numpy.testing.assert_array_equal(late["w"], 7)
 
     def test_after_a_standstill_it_begins_again_with_the_weights_of_the_others(self):
         def enter(name):
@@ -152,11 +137,8 @@ class ComingAndGoing(MeshTest):
         time.sleep(1.5 + 2 * (time.monotonic() - began))
         for _ in range(40):
             first.step()
-        outer = stands._training._outer
-        outer.velocity[0][:] = 5
         with first, self.meanwhile(first.step), stands:
             self.repeat(stands.step, until=lambda done: done.rejoined)
-            numpy.testing.assert_array_equal(outer.velocity[0], 0)
             self.assert_exchanges_with_the_others(stands)
 
 

@@ -10,16 +10,12 @@ while the trainer computes. The replicas are threads of the test, attached to a 
 
 from __future__ import annotations
 
-import ctypes
-import re
 import unittest
 from typing import Any, Callable
 
 import numpy
 
-from daemons import CHECKOUT
 from meshes import MeshTest
-from weightmesh._mesh import outer_kernels as outer
 
 SIZE = 1200
 BLOCKING = {"local_steps": 12, "local_steps_from": 0}
@@ -206,26 +202,6 @@ class Overshoot(MeshTest):
                     given = self.error(f"{name}-given", **GIVEN, **options)
                 self.assertGreater(given, 3 * plain)
                 self.assertEqual(sum("step overshoots" in line for line in logs.output), 2)
-
-
-class Header(unittest.TestCase):
-    """Checks that the ctypes structs match those of the C header."""
-
-    def test_the_structs_are_those_of_the_header(self) -> None:
-        text = (CHECKOUT / "client/include/weightmesh/outer.h").read_text()
-        text = re.sub(r"/\*.*?\*/", "", text, flags=re.DOTALL)
-        types = {
-            "size_t": ctypes.c_size_t,
-            "uint64_t": ctypes.c_uint64,
-            "double": ctypes.c_double,
-            "const char*": ctypes.c_char_p,
-            "const float*": ctypes.c_void_p,
-        }
-        for kind in outer.TensorSummary, outer.Step:
-            struct = re.search(r"weightmesh_\w+", kind.__doc__)[0]
-            body = text.split(f"struct {struct} {{")[1].split("}")[0]
-            fields = [(name, types[type_]) for type_, name in re.findall(r"(\w.*) (\w+);", body)]
-            self.assertEqual(fields, kind.__base__._fields_ + kind._fields_)
 
 
 if __name__ == "__main__":

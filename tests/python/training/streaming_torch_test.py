@@ -48,7 +48,7 @@ class Modules(GroupsTest):
                 with torch.no_grad():
                     for value in model.parameters():
                         value.fill_(group)
-                mesh._training._is_replaced = True
+                mesh._training.is_replaced = True
                 for _ in range(4):
                     mesh.step()
                 load = mock.patch.object(_copies, "_load_rounded", wraps=_copies._load_rounded)

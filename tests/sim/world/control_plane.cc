@@ -139,7 +139,7 @@ void ControlPlane::Probe(uint32_t node, const struct Probe& action) {
   Start(std::move(call));
 }
 
-void ControlPlane::PassLetter(uint32_t node, const SendMemberMessage& action) {
+void ControlPlane::PassMemberMessage(uint32_t node, const SendMemberMessage& action) {
   const auto callee = IndexOf(*world_, action.address);
   Call call{node, callee, action.timeout, nullptr, nullptr};
   call.serve = [this, callee, action](const Reply& reply) {

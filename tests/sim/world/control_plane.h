@@ -31,7 +31,7 @@ class ControlPlane {
     End(action.call, action.message, action.ack);
   }
   void Connect(uint32_t node, const struct Connect& action);
-  void PassLetter(uint32_t node, const SendMemberMessage& action);
+  void PassMemberMessage(uint32_t node, const SendMemberMessage& action);
 
   // While blocked(a, b) is true, nothing passes from a to b.
   void Block(std::function<bool(uint32_t, uint32_t)> blocked) { blocked_ = std::move(blocked); }

@@ -137,7 +137,7 @@ class SimNode final : public SlotKeeper {
   void Run(const AnswerGossip& action) { control_->Answer(action); }
   void Run(const swim::AnswerIndirectProbe& action) { control_->Answer(action); }
   void Run(const Connect& action) { control_->Connect(index_, action); }
-  void Run(const SendMemberMessage& action) { control_->PassLetter(index_, action); }
+  void Run(const SendMemberMessage& action) { control_->PassMemberMessage(index_, action); }
   void Run(const KeepMembers& action) { kept_members_ = action.members; }
   void Run(const KeepGeneration& action) { kept_generation_ = action.generation; }
   void Run(const Drained& action);

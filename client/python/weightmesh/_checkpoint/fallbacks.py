@@ -17,7 +17,7 @@ import os
 from pathlib import Path
 from typing import Callable, Optional
 
-from .._native.resume import Holding
+from .._native import declarations as c
 from .._storage.draft import remove_committed
 from .._storage.entries import Header
 from .._storage.locations import Location, beside, local_locations
@@ -66,5 +66,5 @@ def _is_better(fallback: Header, other: Header) -> bool:
         return fallback.saved_at > other.saved_at
     # `choose` takes the first among equals, so put the newer file first.
     both = sorted([other, fallback], key=lambda each: -each.saved_at)
-    reports = [report_of(each, Holding.CHECKPOINT, "") for each in both]
+    reports = [report_of(each, c.Holding.CHECKPOINT, "") for each in both]
     return both[choose(reports, run_id="", run_step=0).best] is fallback

@@ -26,7 +26,8 @@ from typing import Any, Callable, NamedTuple
 from collections.abc import Sequence
 
 from .._base.job import number_of
-from .._native.resume import Choice, Holder, Holding, Verdict, choose_start, count_steps
+from .._native import declarations as c
+from .._native.resume import Choice, choose_start, count_steps
 from .._storage.entries import Header
 
 START_OVER = '`weightmesh run --start-over` or Mesh(start_over="a new name")'
@@ -40,7 +41,7 @@ Broadcast = Callable[[int, int, Any], Any]
 class Report(NamedTuple):
     """What one replica has loaded. It travels as a list, so new fields go at the end."""
 
-    holds: int = Holding.NOTHING  # where the weights come from
+    holds: int = c.Holding.NOTHING  # where the weights come from
     step: int = 0
     shared_step: int = 0  # any later steps were taken alone, cut off from the run
     job: int = 0  # Job.number; 0: unknown
@@ -61,10 +62,10 @@ class Report(NamedTuple):
         """Leaves out `is_quantized` if it is False, because release 0.6 does not know it."""
         return list(self if self.is_quantized else self[:-1])
 
-    def holder(self, run_id: str) -> Holder:
+    def holder(self, run_id: str) -> c.Holder:
         """The same facts as a struct for the library. `run_id` names the present run."""
         same = "holds", "step", "shared_step", "job", "job_is_guessed", "is_first", "entered_step"
-        return Holder(
+        return c.Holder(
             **{name: getattr(self, name) for name in same},
             is_quantized=self.is_quantized,
             is_of_run=self.run_id == run_id,
@@ -84,7 +85,7 @@ class Report(NamedTuple):
         return f"{self.replica}: {self.path} has step {self.step} of {job}, from {when}"
 
 
-def report_of(header: Header | None, holds: Holding, path: str) -> Report:
+def report_of(header: Header | None, holds: c.Holding, path: str) -> Report:
     """The report for a file with this header, or for one whose header cannot be read."""
     if header is None:
         return Report(holds, path=path)
@@ -106,7 +107,7 @@ def report_of(header: Header | None, holds: Holding, path: str) -> Report:
 def discounted_step(step: int) -> int:
     """The lower step that quantized weights of `step` count as when they meet exact ones."""
     # `count_steps` is the library's rule for how many of a replica's steps count.
-    holder = Report(Holding.CHECKPOINT, step, step, is_quantized=True).holder("")
+    holder = Report(c.Holding.CHECKPOINT, step, step, is_quantized=True).holder("")
     return max(count_steps(holder, holder), 1)
 
 
@@ -150,11 +151,11 @@ def _disagrees(highest: Report, own: Report, run_id: str, step: int) -> bool:
         return False
     choice = choose([highest, own], run_id, step)
     resumes_highest = (
-        choice.verdict == Verdict.RESUME and choice.best == 0 and not choice.enters_again
+        choice.verdict == c.StartVerdict.RESUME and choice.best == 0 and not choice.enters_again
     )
     _, own_yields = choice.yields
     # A file that is dropped, or is of another job, must be known to all founders.
-    has_other_file = own.holds != Holding.NOTHING and (own_yields or own.job != highest.job)
+    has_other_file = own.holds != c.Holding.NOTHING and (own_yields or own.job != highest.job)
     return not resumes_highest or has_other_file
 
 
@@ -165,17 +166,17 @@ def describe_refusal(reports: Sequence[Report], choice: Choice) -> str:
         lines = list({each.job: each.describe() for each in reports if each.path}.values())
     files = "".join(f"\n  {line}" for line in sorted(lines)[:_LINES_MAX])
     keeps = f"To begin a new job and keep the old files, use {START_OVER}"
-    if choice.verdict == Verdict.WHICH_JOB:
+    if choice.verdict == c.StartVerdict.WHICH_JOB:
         return (
             "the checkpoints are of different jobs, and it is unclear which to resume. Nothing "
             f"has started, and no file has changed.{files}\nMove the files of the other job away, "
             f"and start again. {keeps}"
         )
-    if choice.verdict == Verdict.NONE_USABLE:
+    if choice.verdict == c.StartVerdict.NONE_USABLE:
         best = reports[choice.best]
         cause = best.problem if len(reports) == 1 else best.describe()
         return f"{cause}. No replica has a usable checkpoint, so nothing has started. {keeps}"
-    if choice.verdict == Verdict.WHICH_REQUEST:
+    if choice.verdict == c.StartVerdict.WHICH_REQUEST:
         names = sorted({each.starts_over for each in reports} - {""})
         return f"the replicas have different start_over names, {names}: use only one of them"
     return ""

@@ -26,7 +26,7 @@ from .._base.folder import FolderLock
 from .._base.job import Job
 from .._base.model_version import ModelVersion, VersionTracker
 from .._model.protocol import ModelWeights
-from .._native.resume import Holding
+from .._native import declarations as c
 from .._state.parts import State
 from .._storage.entries import Checkpoint, FatalCheckpoint, Header, UnfitCheckpoint
 from .._storage.format import find_header, header_reader, read_checkpoint, reading
@@ -88,11 +88,11 @@ class Loader:
         options = self._options
         loaded = None if ignores_checkpoint else self._read_checkpoint()
         if loaded is None and options.resume is not None:
-            loaded = self._read_file(locate(options.resume), Holding.NAMED_FILE)
+            loaded = self._read_file(locate(options.resume), c.Holding.NAMED_FILE)
         if loaded is not None:
             return loaded
         step = options.start_step
-        holds = Holding.WEIGHTS if step else Holding.NOTHING
+        holds = c.Holding.WEIGHTS if step else c.Holding.NOTHING
         report = Report(holds, step=step, shared_step=step, is_quantized=options.is_quantized)
         return Start(step), report
 
@@ -131,7 +131,7 @@ class Loader:
 
     def saved_version(self, report: Report, tracker: VersionTracker) -> ModelVersion | None:
         """The version in the `checkpoint` file, if that file belongs to the run's job."""
-        has_resumed = report.holds == Holding.CHECKPOINT and not self.is_discarded
+        has_resumed = report.holds == c.Holding.CHECKPOINT and not self.is_discarded
         is_of_job = has_resumed and report.job == tracker.job.number
         # After a fallback was read, `_header` describes that and not the `checkpoint` file.
         if is_of_job and self._header and not self._has_read_fallback:
@@ -144,17 +144,17 @@ class Loader:
         if path is None:
             return None
         try:
-            return self._read_file(path, Holding.CHECKPOINT)
+            return self._read_file(path, c.Holding.CHECKPOINT)
         except FatalCheckpoint:
             raise
         except (UnfitCheckpoint, OSError) as error:
             self._header = self._read_header(path)
-            report = report_of(self._header, Holding.UNUSABLE, str(path))
+            report = report_of(self._header, c.Holding.UNUSABLE, str(path))
             is_own_text = isinstance(error, UnfitCheckpoint)
             problem = str(error) if is_own_text else f"cannot read the checkpoint: {error}"
             return Start(UNUSABLE_STEP), report._replace(problem=problem)
 
-    def _read_file(self, named: Location, holds: Holding) -> tuple[Start, Report] | None:
+    def _read_file(self, named: Location, holds: c.Holding) -> tuple[Start, Report] | None:
         """Loads the file or its better fallback into the model and `state`. None: it is missing."""
         weights, state = self._weights, self._state
         path = self._best_file(named)
@@ -179,11 +179,11 @@ class Loader:
         # The state may change parameters, whose float32 master copies must then follow. Settings
         # that the user has edited in the script, such as a rate, outrank those of `checkpoint`.
         with weights.masters_follow():
-            state.resume(found.state, follows_edits=holds == Holding.CHECKPOINT)
+            state.resume(found.state, follows_edits=holds == c.Holding.CHECKPOINT)
         # With a `checkpoint` of its own, a file from `resume` is only the base of a new job.
-        is_base = holds == Holding.NAMED_FILE and self._options.checkpoint is not None
-        if holds == Holding.NAMED_FILE and self._options.keeps_own:
-            holds = Holding.WEIGHTS  # with init="own", a script may mix the models of several jobs
+        is_base = holds == c.Holding.NAMED_FILE and self._options.checkpoint is not None
+        if holds == c.Holding.NAMED_FILE and self._options.keeps_own:
+            holds = c.Holding.WEIGHTS  # with init="own", a script may mix several jobs' models
         self._header = self._header_of(found, path)
         report = report_of(self._header, holds, str(path))._replace(continues_job=not is_base)
         return Start(found.version.step, record=found.course, version=found.version), report

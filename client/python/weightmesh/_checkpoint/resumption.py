@@ -35,8 +35,9 @@ from typing import TYPE_CHECKING, Any
 from .._base.job import FIRST_VARIABLE, Job, number_of
 from .._base.model_version import ModelVersion, VersionTracker
 from .._model.protocol import ModelWeights
+from .._native import declarations as c
 from .._native.course import STEP_MAX
-from .._native.resume import Choice, Holder, Holding, Verdict, count_steps
+from .._native.resume import Choice, count_steps
 from .._native.transfer import TransferError
 from .._state.handover import read_blob
 from .._state.parts import State
@@ -118,7 +119,7 @@ class Resumption:
             self._weights.note_buffers()
             # The steps of a file count only if it is of the run's job. A made-up step must not win
             # against a run that is training. So both wait until `prepare_join` has seen the run.
-            claims_file_steps = self._claim.step > 0 and self._report.holds != Holding.WEIGHTS
+            claims_file_steps = self._claim.step > 0 and self._report.holds != c.Holding.WEIGHTS
             claims_made_up_step = self._claim.step == _START_OVER_STEP or self._is_discounted()
             self.needs_run_job = claims_file_steps or claims_made_up_step
         return self._claim
@@ -131,7 +132,7 @@ class Resumption:
         """How many of the loaded steps were not trained with this run, and so do not count."""
         if self._outside_steps is not None:
             return self._outside_steps
-        if self._report.holds == Holding.UNUSABLE:
+        if self._report.holds == c.Holding.UNUSABLE:
             return UNUSABLE_STEP
         return version.steps_outside(run_id) if version else 0
 
@@ -158,8 +159,8 @@ class Resumption:
         if record is None or self._claim.step > record["step"]:
             job, is_resumed = (record or {}).get("job", (Job(0), False))
             number, request, _ = job  # the fields of a Job; `request` is its start-over name
-            began_with = Holding.CHECKPOINT if is_resumed else Holding.NOTHING
-            run = Holder(holds=began_with, job=number, started_over=number_of(request))
+            began_with = c.Holding.CHECKPOINT if is_resumed else c.Holding.NOTHING
+            run = c.Holder(holds=began_with, job=number, started_over=number_of(request))
             raise EnterAgain(count_steps(self._report.holder(run_id), run), request)
         return True
 
@@ -194,7 +195,7 @@ class Resumption:
         Quantized weights came from a framework and cannot be loaded again, so they are now lost.
         """
         if self._is_discounted():
-            self._report = self._report._replace(holds=Holding.NOTHING)
+            self._report = self._report._replace(holds=c.Holding.NOTHING)
 
     def resolve_start(
         self,
@@ -229,7 +230,7 @@ class Resumption:
             )
         except TransferError as error:
             # A founder is lost. Only a replica with a file can get its own weights back.
-            if own.holds not in (Holding.CHECKPOINT, Holding.NAMED_FILE):
+            if own.holds not in (c.Holding.CHECKPOINT, c.Holding.NAMED_FILE):
                 raise
             self._claim = None  # the weights may be another founder's by now
             raise EnterAgain from error
@@ -244,10 +245,10 @@ class Resumption:
         if yields and not self._loader.is_discarded:
             self._loader.discard()
         # `enters_again` says that the daemons have handed out other weights than the `best`.
-        if choice.verdict == Verdict.RESUME and not choice.enters_again:
+        if choice.verdict == c.StartVerdict.RESUME and not choice.enters_again:
             _set_job(tracker, best, new_job)
             return yields
-        if choice.verdict == Verdict.START_OVER:
+        if choice.verdict == c.StartVerdict.START_OVER:
             replica.on_all(lambda: _copy_state(replica, handover, entry, step))
             self._start_over(Job(new_job, best.starts_over), yields)
         else:
@@ -276,12 +277,12 @@ class Resumption:
         # We have claimed step 0, yet entered with more. That happens if the script has loaded
         # trained weights without naming their step (_state/pretrained.py). They begin a new job.
         if step and self._claim == Start(0):
-            own = own._replace(holds=Holding.WEIGHTS, step=step, continues_job=False)
+            own = own._replace(holds=c.Holding.WEIGHTS, step=step, continues_job=False)
         return own
 
     def _correct_claim(self, choice: Choice, reports: list[Report], yields: bool) -> None:
         """Sets what this founder claims at its next entry, so that the chosen weights win."""
-        if choice.verdict == Verdict.BEGIN:  # no founder has a usable trained model
+        if choice.verdict == c.StartVerdict.BEGIN:  # no founder has a usable trained model
             self._warn_of_beginning(reports)
             self._claim_nothing()
         elif yields:
@@ -308,7 +309,7 @@ class Resumption:
         self._needs_peer_weights = False
         self._claim = Start(0) if yields else self._loaded
         step = self._claim.step
-        holds = Holding.NOTHING if yields else Holding.WEIGHTS
+        holds = c.Holding.NOTHING if yields else c.Holding.WEIGHTS
         self._report = Report(
             holds, step=step, shared_step=step, job=job.number, started_over=job.start_over
         )
@@ -348,10 +349,10 @@ def _copy_state(replica: Replica, handover: Handover, entry: Result, step: int) 
 
 def _set_job(tracker: VersionTracker, best: Report, new_number: int) -> None:
     """Sets the run's job: that of the `best` report if it continues one, or else a new job."""
-    is_file = best.holds in (Holding.CHECKPOINT, Holding.NAMED_FILE)
-    if best.job and best.continues_job and best.holds != Holding.UNUSABLE:
+    is_file = best.holds in (c.Holding.CHECKPOINT, c.Holding.NAMED_FILE)
+    if best.job and best.continues_job and best.holds != c.Holding.UNUSABLE:
         tracker.take_job(Job(best.job, best.started_over), is_resumed=is_file)
-    elif best.holds == Holding.WEIGHTS and best.continues_job:
+    elif best.holds == c.Holding.WEIGHTS and best.continues_job:
         # Only the run's name outlasts a restart of a script that loads its own files.
         tracker.take_job(Job(number_of(tracker.run_id)), is_resumed=False)
     else:

@@ -43,6 +43,7 @@ from typing import TYPE_CHECKING, Any, Callable, NamedTuple, Protocol
 
 from .._base.model_version import ModelVersion, VersionTracker
 from .._model.protocol import ModelWeights
+from .._native import declarations as c
 from .._ranks.ranks import Ranks
 from .._state.parts import State
 from .._storage.cancellation import Cancellation
@@ -80,8 +81,6 @@ class Training(Protocol):
     def has_untouched_global_model(self) -> bool: ...
 
     def global_copy(self) -> GlobalCopy | None: ...
-
-    def union_over_replicas(self, names: set[str]) -> set[str]: ...
 
 
 class Progress(NamedTuple):
@@ -125,14 +124,15 @@ class Saver:
         state: State,
         initial_model: InitialModel | None,
         training: Training,
+        union_over_replicas: Callable[[set[str]], set[str]],
         replica: Replica,
         overwrite_guard: OverwriteGuard,
     ) -> None:
         self._weights, self._state = weights, state
         self._initial_model, self._training = initial_model, training
         self._tracker, self._replica = training.version_tracker, replica
-        self.has_global_model = bool(replica.options.has_global_model)
-        self._overwrite_guard = overwrite_guard
+        self.has_global_model = replica.options.engine == c.GLOBAL_MODEL
+        self._overwrite_guard, self._union_over_replicas = overwrite_guard, union_over_replicas
         self._find_header = functools.partial(find_header, header_reader(weights.model))
         self.writers: Ranks = Ranks() if weights.shard is None else weights.ranks
         self._misnamed_warning = MisnamedFileWarning()
@@ -250,7 +250,7 @@ class Saver:
             elif not frozen:
                 # After an average any replica may resume from this file. So it stores the frozen
                 # weights that any of them has changed.
-                union = self._training.union_over_replicas if agreed else None
+                union = self._union_over_replicas if agreed else None
                 state.update(self._initial_model.without_base(union))
             self._initial_model.log_unrestorable_entries(state)
 

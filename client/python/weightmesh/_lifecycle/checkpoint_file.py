@@ -35,7 +35,8 @@ from .._checkpoint.election import Election
 from .._checkpoint.options import CheckpointOptions
 from .._checkpoint.saver import Saver, SaveReason
 from .._model.protocol import ModelWeights
-from .._native.saving import SavePlan, Sequel, WriteKind
+from .._native import declarations as c
+from .._native.saving import SavePlan
 from .._storage.capture import NoRoom
 from .._storage.entries import Header, Saved
 from .._storage.lease import Lease
@@ -102,13 +103,13 @@ class CheckpointFile:
 
         In a DDP group no rank waits for another. Under FSDP2 this blocks until all have written.
         """
-        if plan.write == WriteKind.LAST:
+        if plan.write == c.Write.LAST_WRITE:
             if not self._needs_last_write():
                 self.wait()  # a running write has everything, unless it fails
             if self._needs_last_write():
                 self._start(plan, in_step)
         # Only rank 0 takes part in an election. For the other ranks `_start` writes nothing.
-        elif plan.write == WriteKind.OWN or self._weights.holders.rank > 0:
+        elif plan.write == c.Write.OWN_WRITE or self._weights.holders.rank > 0:
             self._start(plan, in_step)
         elif self.is_behind():
             self._start_if_elected(plan, in_step)
@@ -121,7 +122,7 @@ class CheckpointFile:
         `is_agreed` says that the average has succeeded.
         """
         self.mark_saved()
-        stops = plan.sequel == Sequel.STOP
+        stops = plan.sequel == c.Sequel.STOP
         # The job has resumed from its final average, and has not trained since. The average that
         # has just run does not count as progress.
         has_final_model = self._resumed_average == self._saver.progress()._replace(is_agreed=False)
@@ -140,7 +141,7 @@ class CheckpointFile:
         if self.is_behind() and _shapes_of(self._weights.model) != self._shapes:
             self.warn_of_unsaved_steps("the script has changed the model's parameters since")
         else:
-            self.write(SavePlan(write=WriteKind.LAST), in_step=False)
+            self.write(SavePlan(write=c.Write.LAST_WRITE), in_step=False)
         self.wait()
 
     def warn_of_unsaved_steps(self, cause: str) -> None:
@@ -188,7 +189,7 @@ class CheckpointFile:
         """Takes a snapshot and starts the write. An error is reported as a failed write."""
         self._end_election()
         self.mark_outdated()  # in case a second Ctrl-C interrupts this method
-        reason = SaveReason.LAST if plan.write == WriteKind.LAST else SaveReason.REPEATABLE
+        reason = SaveReason.LAST if plan.write == c.Write.LAST_WRITE else SaveReason.REPEATABLE
         try:
             save, has_copy = self._prepare(reason, in_step, won_lease)
         except Exception as error:  # such as NaN weights; then let a running write finish
@@ -199,7 +200,7 @@ class CheckpointFile:
             save, has_copy = functools.partial(_raise, error), False
         # Before an exit the write also runs in the background, so that the replica can leave its
         # run meanwhile. Other last writes stay on this thread, where a second Ctrl-C can end them.
-        in_background = self._weights.shard is None and (has_copy or plan.sequel == Sequel.EXIT)
+        in_background = self._weights.shard is None and (has_copy or plan.sequel == c.Sequel.EXIT)
         if in_background:
             self._weights.wait()  # the writing thread uses another CUDA stream
         self._controller.write(plan, save, in_background)

@@ -35,7 +35,8 @@ from .._base.model_version import ModelVersion
 from .._checkpoint.options import CheckpointOptions
 from .._checkpoint.saver import Progress, Saver
 from .._model.protocol import ModelWeights
-from .._native.saving import Boundary, SavePlan, Sequel
+from .._native import declarations as c
+from .._native.saving import SavePlan
 from .._storage.locations import Location, LocationLike, locate, resolved
 from .checkpoint_file import CheckpointFile
 from .checkpoint_hooks import CheckpointHooks
@@ -112,7 +113,7 @@ class Checkpointer(CheckpointHooks):
         # The script may have stepped a scheduler since the last loop saved.
         is_outdated = self._progress_at_loop_end not in (None, self._saver.progress())
         self._progress_at_loop_end = None
-        self._handle_boundary(Boundary.BETWEEN_STEPS, is_outdated)
+        self._handle_boundary(c.Boundary.BETWEEN_STEPS, is_outdated)
 
     def after_step(self, in_loop: bool) -> None:
         """Saves or exits right after Mesh.step, unless the loop's next iteration will do that."""
@@ -127,19 +128,19 @@ class Checkpointer(CheckpointHooks):
         signals.interrupt.note_step()
         # A loop normally saves in `before_iteration`, unless its body takes several steps.
         if not in_loop or self._steps_in_iteration > 1 or is_interrupted:
-            self._handle_boundary(Boundary.AFTER_STEP)
+            self._handle_boundary(c.Boundary.AFTER_STEP)
 
     def at_stop(self, is_epoch: bool) -> None:
         """A loop has reached its last step, and more training follows."""
         self._awaits_step = not is_epoch
         if is_epoch:
-            plan = self._handle_boundary(Boundary.EPOCH_END)
+            plan = self._handle_boundary(c.Boundary.EPOCH_END)
             if plan.write:
                 self.file.mark_outdated()  # the script's end-of-epoch code may change any state
 
     def at_end(self, is_sure: bool) -> None:
         """A loop has ended that may be the last. `is_sure`: the script gave the run's length."""
-        self._handle_boundary(Boundary.RUN_END)
+        self._handle_boundary(c.Boundary.RUN_END)
         self._progress_at_loop_end = self._saver.progress()
         # The script may be about to step an epoch scheduler, and a resume needs that result.
         self._awaits_step = not is_sure and self._saver.has_epoch_schedule()
@@ -147,7 +148,7 @@ class Checkpointer(CheckpointHooks):
     def after_end(self) -> None:
         """The last loop is about to return, after the script's end-of-epoch code."""
         if not self._awaits_step:
-            self._handle_boundary(Boundary.AFTER_RUN)
+            self._handle_boundary(c.Boundary.AFTER_RUN)
 
     @contextlib.contextmanager
     def saving(self, path: LocationLike) -> Iterator[None]:
@@ -215,26 +216,26 @@ class Checkpointer(CheckpointHooks):
     def _is_open(self) -> bool:
         return not self._is_closed and self._process == os.getpid()
 
-    def _handle_boundary(self, boundary: Boundary, is_outdated: bool = False) -> SavePlan:
+    def _handle_boundary(self, boundary: c.Boundary, is_outdated: bool = False) -> SavePlan:
         """Asks the Controller for a plan, and carries it out. Raises if the script must end."""
         if not self._is_open():
             return SavePlan()
         signals.hold(self)
         controller = self._controller
-        in_step = boundary == Boundary.AFTER_STEP
+        in_step = boundary == c.Boundary.AFTER_STEP
         plan = controller.decide(boundary, is_outdated)
-        if plan.averages or boundary == Boundary.RUN_END:
+        if plan.averages or boundary == c.Boundary.RUN_END:
             self.file.cancel()  # an upload would compete with the average for the link
             agree = self._agree()  # None if the Mesh has been dropped
             is_agreed = plan.averages and agree is not None and agree()
             self.file.write_together(plan, is_agreed, in_step)
-        elif plan.sequel == Sequel.INTERRUPT:
+        elif plan.sequel == c.Sequel.INTERRUPT:
             # A deferred Ctrl-C does not time out during this write.
             with signals.interrupt.saving():
                 self.file.write(plan, in_step)
         elif plan.write:
             self.file.write(plan, in_step)
-        if plan.sequel == Sequel.EXIT:
+        if plan.sequel == c.Sequel.EXIT:
             self._leave_run()  # the others must not wait for the disk
         controller.conclude(plan.sequel, controller.announce_resume, self._release)
         return plan

@@ -32,7 +32,8 @@ import signal
 from typing import Callable, NamedTuple, NoReturn
 
 from .._base.messages import JOB_IS_OVER
-from .._native.saving import Boundary, Events, SavePlan, Sequel, WriteKind, WriteState, plan_save
+from .._native import declarations as c
+from .._native.saving import Events, SavePlan, WriteState, plan_save
 from .._ranks.ranks import Ranks
 from .signals import force_exit_code, is_main_thread, signals
 from .writes import Operator, Save, Writes
@@ -66,7 +67,7 @@ class Controller:
 
     def decide(
         self,
-        boundary: Boundary,
+        boundary: c.Boundary,
         is_outdated: bool = False,
         at_next_save: Callable[[], bool] = lambda: False,
         **events: int,
@@ -108,8 +109,10 @@ class Controller:
         # Poll again, because a stop request may have arrived during the global average. Only the
         # final write may answer a stop.
         ticket, stops = self._operator.poll_request()  # the ticket identifies the open request
-        is_final = plan.averages and plan.write == WriteKind.LAST and plan.sequel != Sequel.RESTART
-        if is_final or plan.sequel == Sequel.STOP:
+        is_final = (
+            plan.averages and plan.write == c.Write.LAST_WRITE and plan.sequel != c.Sequel.RESTART
+        )
+        if is_final or plan.sequel == c.Sequel.STOP:
             answered_ticket = None  # whichever request is open when the write ends
         elif stops:
             answered_ticket = 0  # no request, so that the stop stays open
@@ -119,7 +122,7 @@ class Controller:
 
     def conclude(
         self,
-        sequel: Sequel,
+        sequel: c.Sequel,
         announce: Callable[[str], None],
         release: Callable[[], object] = lambda: None,
         make_exit: MakeExit = SystemExit,
@@ -130,38 +133,38 @@ class Controller:
         training loop must end or restart. Rank 0 calls announce(cause) after a successful write.
         All ranks call release() before an exit.
         """
-        if sequel == Sequel.CONTINUE:
+        if sequel == c.Sequel.CONTINUE:
             return False
         self.writes.wait()
         # This is also a barrier, because torchrun ends all ranks when one has ended.
         has_saved = all(self._ranks.on_all(lambda: self.writes.error is None))
         if has_saved and self._ranks.rank == 0:
             announce(self._name_cause(sequel))
-        if sequel == Sequel.CALL_HANDLER:
+        if sequel == c.Sequel.CALL_HANDLER:
             self.handled_signal = self.events.signal
             signals.run_script_handlers()
-        elif sequel == Sequel.INTERRUPT:
+        elif sequel == c.Sequel.INTERRUPT:
             self.events = self.events._replace(is_interrupted=False)
             signals.pass_interrupt_on()
-        elif sequel == Sequel.EXIT or (sequel == Sequel.STOP and has_saved):
+        elif sequel == c.Sequel.EXIT or (sequel == c.Sequel.STOP and has_saved):
             try:
                 signals.run_script_handlers()
             finally:
                 release()
             # JOB_IS_OVER tells a supervisor not to restart the script.
-            code = 128 + self.events.signal if sequel == Sequel.EXIT else JOB_IS_OVER
+            code = 128 + self.events.signal if sequel == c.Sequel.EXIT else JOB_IS_OVER
             end_script(make_exit(code))
-        return sequel == Sequel.RETURN or (sequel == Sequel.RESTART and has_saved)
+        return sequel == c.Sequel.RETURN or (sequel == c.Sequel.RESTART and has_saved)
 
     def announce_resume(self, cause: str) -> None:
         """The usual `announce` for `conclude`: logs where the next start will resume."""
         if (saved := self.writes.saved) is not None:
             _log.warning("%s: the next start goes on from step %d in %s", cause, *saved)
 
-    def _name_cause(self, sequel: Sequel) -> str:
+    def _name_cause(self, sequel: c.Sequel) -> str:
         if self.events.signal:
             return signal.Signals(self.events.signal).name
-        if sequel == Sequel.INTERRUPT:
+        if sequel == c.Sequel.INTERRUPT:
             return "Ctrl-C"
         return "SIGUSR1" if self.events.is_time_up else "stopped by an operator"
 

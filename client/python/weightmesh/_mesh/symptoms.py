@@ -4,7 +4,7 @@ from __future__ import annotations
 import logging
 import time
 
-from .._native import library as _library
+from .._native import declarations as c
 
 _log = logging.getLogger("weightmesh")
 
@@ -18,7 +18,7 @@ class Symptoms:
         self._options = options
         self._replicas = 0
         # Other modes do not wait, and the rounds of a global model carry no weights.
-        self._tells_late = options.mode in (0, _library.LOCKSTEP) and not options.has_global_model
+        self._tells_late = options.mode in (0, c.LOCKSTEP) and options.engine != c.GLOBAL_MODEL
         self._steps_in_flight = 0  # None: the user has been told of long rounds
         self._in_flight_since = 0.0
 

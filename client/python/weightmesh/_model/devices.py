@@ -14,6 +14,7 @@ from collections.abc import Iterable
 
 import torch
 
+from .._native import declarations as c
 from .._native import library as _library
 
 HOST = torch.device("cpu")
@@ -52,13 +53,13 @@ def _find_obstacle(device: torch.device) -> str:
     """
     value = torch.zeros(1, dtype=torch.float32, device=device)
     address, handle = ctypes.c_void_p(value.data_ptr()), ctypes.c_void_p()
-    weights = _library.Weights(data=ctypes.addressof(address), count=1)
+    weights = c.Weights(data=ctypes.addressof(address), count=1)
     weights.stream = torch.cuda.current_stream(device).cuda_stream
-    options = _library.Options(run_id=b"trial", socket_path=os.devnull.encode())
-    options.memory = _library.CUDA
+    options = c.Options(run_id=b"trial", socket_path=os.devnull.encode())
+    options.memory = c.CUDA
     options.counts_steps = options.is_transfer = 1  # so that it does not wait for the daemon
     library = _library.library()
-    status = library.weightmesh_enter(options, _library.Tensor(name=b"x"), weights, None, handle)
-    why: str = _library.message(handle) if status == _library.REFUSED else ""
+    status = library.weightmesh_enter(options, c.Tensor(name=b"x"), weights, None, handle)
+    why: str = _library.message(handle) if status == c.REFUSED else ""
     library.weightmesh_detach(handle)
     return why.replace("options.memory is WEIGHTMESH_CUDA, and ", "")

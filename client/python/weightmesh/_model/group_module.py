@@ -87,7 +87,7 @@ class GroupWeights(ModuleWeights):
     def _everything(self) -> list[tuple[str, torch.Tensor]]:
         return [*self.model.named_parameters(), *self.model.named_buffers()]
 
-    def _own(self, with_statistics: bool) -> dict[int, int]:
+    def _own(self) -> dict[int, int]:
         """The tensors that this process syncs: none, except on rank 0."""
-        own: dict[int, int] = super()._own(with_statistics) if self.ranks.rank == 0 else {}
+        own: dict[int, int] = super()._own() if self.ranks.rank == 0 else {}
         return own

@@ -9,7 +9,7 @@ from typing import Mapping
 
 import torch
 
-from .._native import library as _library
+from .._native import declarations as c
 from .._values.values import local_part
 from .copies import Copies, check_types
 from .devices import HOST, choose_device, wait_for
@@ -80,14 +80,14 @@ class ModuleWeights(Weights):
         warn_of_bytes(module, self._patterns)
         self.has_unmixed = bool(self.unmixed())
         if self._device.type == "cuda":
-            self.memory = _library.CUDA
+            self.memory = c.CUDA
 
     def keep_copies_on_host(self):
         """Spares the GPU the float32 copies of weights of other types, unless they are small. All ranks
         call it, before the first `load`."""
         count = sum(value.numel() for value in self._values if value.dtype != torch.float32)
-        if self.ranks.holds_on_any(self.memory == _library.CUDA and count > _GPU_COPIES_MAX):
-            self._device, self.memory, self.has_host_copies = HOST, _library.HOST, True
+        if self.ranks.holds_on_any(self.memory == c.CUDA and count > _GPU_COPIES_MAX):
+            self._device, self.memory, self.has_host_copies = HOST, c.HOST, True
 
     def warn_of_host_copies(self):
         if self._why_copies and self.ranks.rank == 0:
@@ -255,7 +255,7 @@ class ModuleWeights(Weights):
         ]
         self.loaded.learning_rate = self.optimizers.rate() if self._updates.sums_decay else 0
         self.loaded.decay = self._updates.decays(self._owners, masters)
-        if self.memory != _library.CUDA:
+        if self.memory != c.CUDA:
             return None
         return torch.cuda.current_stream(self._device).cuda_stream
 

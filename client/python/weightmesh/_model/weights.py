@@ -24,6 +24,7 @@ import itertools
 import math
 from typing import Any, Callable, Collection, Mapping, NamedTuple, Sequence
 
+from .._native import declarations as c
 from .._native import library as _library
 from .._ranks.ranks import Ranks
 from .pieces import Piece, cover, flat
@@ -58,7 +59,7 @@ class Load(NamedTuple):
 class Weights:
     """The weights of one model. `k` is always an index into `tensors`."""
 
-    memory = _library.HOST  # where the library works: HOST or CUDA
+    memory = c.HOST  # where the library works: HOST or CUDA
     shard = None  # under FSDP2, the number of this rank's shard
     device_mesh = None  # likewise, the model's DeviceMesh
     optimizers = None  # the Optimizers of a PyTorch module
@@ -90,7 +91,7 @@ class Weights:
         self._suspicions = 0  # the calls of `suspect_infinities`
         self._addresses = (ctypes.c_void_p * len(tensors))()
         # The struct that the library's calls take. It is valid between `load` and `store`.
-        self.loaded = _library.Weights(data=ctypes.addressof(self._addresses), count=len(tensors))
+        self.loaded = c.Weights(data=ctypes.addressof(self._addresses), count=len(tensors))
         # One flag for each tensor, which a subclass sets if no optimizer trains it.
         self._untrained = (ctypes.c_uint8 * len(tensors))()
         self.loaded.untrained = ctypes.addressof(self._untrained)
@@ -170,7 +171,7 @@ class Weights:
     def _flattened(self) -> tuple:
         """The indices of the distinct tensors, and their bounds in the flattened model."""
         if self._flat is None:
-            own = list(self._own(True).values())
+            own = list(self._own().values())
             sizes = (math.prod(self.tensors[k].shape) for k in own)
             self._flat = own, [0, *itertools.accumulate(sizes)]
         return self._flat
@@ -194,20 +195,12 @@ class Weights:
     def sum_decays(self) -> None:
         """From now on, tells the library how much weight decay the optimizers have applied."""
 
-    def averaged(self) -> list:
+    def all(self) -> list:
         """The float32 arrays or tensors on which the library works, between `load` and `store`.
 
-        Running statistics are left out, and tied weights appear once.
+        Tied weights appear once.
         """
-        return list(map(self._value, self._own(False).values()))
-
-    def labels(self) -> list:
-        """For each value of `averaged()`: its name, and whether no optimizer trains it now."""
-        return [(self.tensors[k].name, bool(self._untrained[k])) for k in self._own(False).values()]
-
-    def all(self) -> list:
-        """Like `averaged`, but with the running statistics."""
-        return list(map(self._value, self._own(True).values()))
+        return list(map(self._value, self._own().values()))
 
     def value(self, k: int) -> Any:
         """The float32 value of tensor k, as the last call of the library has left it."""
@@ -217,48 +210,32 @@ class Weights:
         """A function that gives k for tensor k, and for an optimizer's float32 copy of it."""
         raise NotImplementedError
 
-    def _own(self, with_statistics: bool) -> dict:
+    def _own(self) -> dict:
         """Maps each address to the index of its first tensor, so that tied weights count once."""
         own = {}
-        for k, tensor in enumerate(self.tensors):
-            if with_statistics or not tensor.is_statistic:
-                own.setdefault(self._addresses[k], k)
+        for k in range(len(self.tensors)):
+            own.setdefault(self._addresses[k], k)
         return own
 
     def describe(self):
         """The array of weightmesh_tensor structs with which the replica enters its run."""
-        described = (_library.Tensor * len(self.tensors))()
+        described = (c.Tensor * len(self.tensors))()
         for place, tensor in zip(described, self.tensors):
             place.name = _library.c_text("a tensor's name", tensor.name)
             place.shape = (ctypes.c_uint64 * len(tensor.shape))(*tensor.shape)
             place.reserved[:2] = tensor.whole_shape
             place.rank = len(tensor.shape)
-            place.kind = _library.STATISTIC if tensor.is_statistic else _library.WEIGHT
+            place.kind = c.STATISTIC if tensor.is_statistic else c.WEIGHT
         for k in self.tables:
             described[k].reserved[2] = 1  # marks a table
         return described
-
-    def gaps(self, mixed: bytes) -> list:
-        """The ranges that an exchange has failed to average, as (index into `averaged()`, slice).
-
-        The library cuts the flattened model into equal *segments*. `mixed` has a byte for each,
-        which is 0 if nothing has arrived for it.
-        """
-        averaged = {k: place for place, k in enumerate(self._own(False).values())}
-        _, bounds = self._flattened()
-        total, gaps = bounds[-1], []
-        for segment in (n for n, is_mixed in enumerate(mixed) if not is_mixed):
-            first, stop = total * segment // len(mixed), total * (segment + 1) // len(mixed)
-            pieces = self._pieces(first, stop)
-            gaps += [(averaged[k], slice(begin, end)) for k, begin, end in pieces if k in averaged]
-        return gaps
 
     # --- Constant -inf, as in a mask. The library would reject it, so it sees 0 in its place. ---
 
     def hide_infinities(self) -> None:
         """Looks for tensors with -inf, between `load` and `store`."""
         self.touch(writes=False)
-        values = {k: self._value(k) for k in self._own(True).values()}
+        values = {k: self._value(k) for k in self._own().values()}
         found = [
             k
             for k, value in values.items()

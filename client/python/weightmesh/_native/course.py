@@ -7,8 +7,6 @@ in an Event, calls `drive`, and reads the resulting Plan. If a round is due, the
 within that call, and calls back at each *stage* so that Python can prepare the weights and apply
 the result.
 
-The structs here must match the header, which documents their fields.
-
 The stages of a step with a round come in this order:
 
 1. PREPARE: Python makes the weights ready, and the library then exchanges them.
@@ -27,28 +25,18 @@ import ctypes
 import enum
 import logging
 import math
-from ctypes import c_double, c_uint64, c_void_p
 from time import monotonic
 from typing import Any, Callable
 from collections.abc import Iterable, Iterator
 
+from . import declarations as c
 from . import library as _library
 
 _log = logging.getLogger("weightmesh")
 
 AUTO = "auto"
 STEP_MAX = 2**47  # the limit that the library sets for steps
-# weightmesh_advice: why a global average (a *consensus*) should not be done now.
-ALREADY_EQUAL = 2  # the run has resumed or agreed at a later step than the loop's end
-MISSED = 3  # the replica has passed the loop's end
-LOOP_LAGS = 4  # the loop has no known end, and the run has had the consensus that it means
-# weightmesh_stage: the stages that this module treats specially.
-_PREPARE = 1  # a round is about to begin
-_RECORD = 5  # the library needs another replica's record
-_NOTICE = 6  # the library has a message for the user
-_AUTO_STEPS = 2**64 - 1  # "auto" in CourseOptions.local_steps
-_ON_STAGE = ctypes.CFUNCTYPE(ctypes.c_int, ctypes.c_int, ctypes.py_object)
-_MARKS = c_uint64 * _library.MARKS
+_MARKS = ctypes.c_uint64 * c.MARKS
 
 # A *record* is the saved state of a course. This is its JSON, for checkpoints and for joiners.
 Saved = dict[str, Any]
@@ -70,74 +58,9 @@ class Mark(enum.IntEnum):
 HAS_SHADOWS = 2**63
 
 
-class Kind(enum.IntEnum):
-    """What an Event reports: weightmesh_event_kind."""
-
-    RESUME = 1  # the weights are from a checkpoint
-    LOSS = 2
-    MARKS = 3  # marks have been raised
-    RECORD = 4  # another replica's record has arrived
-    STEP = 5  # the trainer has taken a step
-    BEFORE_ROUND = 6
-    BEFORE_CONSENSUS = 7
-    AFTER_ENTRY = 8  # the replica has started or joined its run
-    AFTER_ROUND = 9
-    AFTER_CONSENSUS = 10
-    MEASURED = 11  # timings, after each of the last three
-
-
-def _struct(name: str, *groups: tuple[str, type]) -> Any:
-    """Defines a C struct. Each group has field names, separated by spaces, and their type."""
-    return type(name, (_library.Sized,), {"__doc__": name, "_fields_": _library.fields(*groups)})
-
-
-Record = _struct(
-    "weightmesh_record",
-    ("step", c_uint64),
-    ("marks", _MARKS),
-    ("local_steps fragments warm_up_steps", c_uint64),
-    ("first_loss", c_double),
-    ("loss_stretch loss_mean_count", c_uint64),
-    ("loss_means", c_double * 64),
-)
-CourseOptions = _struct(
-    "weightmesh_course_options",
-    ("local_steps given local_steps_from", c_uint64),
-    ("outer_rate outer_momentum", c_double),
-    ("record", ctypes.POINTER(Record)),
-)
-Plan = _struct(
-    "weightmesh_plan",
-    ("step skipped local_steps has_outer_step consensus_is_due", c_uint64),
-    ("marks", _MARKS),
-    ("is_round_due steps_taken wants_loss wants_record advice", c_uint64),
-    ("notice", ctypes.c_char * 512),
-    ("is_news", c_uint64),
-)
-Event = _struct(
-    "weightmesh_event",
-    ("kind has_asked", c_uint64),
-    ("record", ctypes.POINTER(Record)),
-    ("loss", c_double),
-    ("has_stop stop in_mesh rejoined has_founded rounds_before round step heard_step", c_uint64),
-    ("marks", _MARKS),
-    ("replicas last_round is_warming_up has_arrived", c_uint64),
-    ("transfer_seconds train_seconds pass_seconds", c_double),
-    ("has_loss", c_uint64),
-    ("orthogonalize_seconds", c_double),
-    ("run_steps agreed_step has_agreed local_steps is_from_scratch regime", c_uint64),
-)
-Drive = _struct(
-    "weightmesh_drive",
-    ("event plan handle weights", c_void_p),
-    ("status", c_uint64),
-    ("round totals", c_void_p),
-    ("on_stage", _ON_STAGE),
-    ("context", ctypes.py_object),
-)
-_NO_EVENT = Event()
+_NO_EVENT = c.Event()
 # The one C callback for all calls. Its context is the Python function to run.
-_on_stage = _ON_STAGE(lambda stage, function: function(stage))
+_on_stage = c.ON_STAGE(lambda stage, function: _library.object_at(function)(stage))
 
 
 class Course:
@@ -149,7 +72,7 @@ class Course:
 
     def __init__(
         self,
-        options: _library.Options,
+        options: c.Options,
         steps: int | str | None,
         begin: int | None,
         rate: float | None,
@@ -164,34 +87,36 @@ class Course:
         # One bit for each of these that the user has given. The library chooses the others.
         optional = begin, rate, momentum
         given_bits = sum(1 << bit for bit, each in enumerate(optional) if each is not None)
-        given = CourseOptions(
-            local_steps=_AUTO_STEPS if steps == AUTO else int(steps or 0),
+        given = c.CourseOptions(
+            local_steps=c.LOCAL_STEPS_AUTO if steps == AUTO else int(steps or 0),
             given=given_bits,
             local_steps_from=int(begin or 0),
             outer_rate=float(rate or 0),
             outer_momentum=float(momentum or 0),
         )
         self.has_local_steps, self.is_auto = steps is not None, steps == AUTO
-        options.has_global_model = self.is_auto
         # The owner sets these two callbacks. The first gets records from other replicas.
         self.fetch_records: Callable[[], Iterable[Saved | None]] = list
         self.show_notice: Callable[[str], None] = _log.warning
-        self._course = (c_uint64 * 512)()  # opaque memory for the library's state
+        self._course = c.Course()  # opaque memory for the library's state
         self._lap_began = monotonic()
         self._raised = _MARKS()  # the marks raised since the last event
-        # The library overwrites these three in each call. The empty context is 0, because ctypes
-        # would keep the last context alive if None replaced it.
-        self.event, self.plan, self.call = Event(), Plan(), Drive(on_stage=_on_stage, context=0)
-        self.call.event, self.call.plan = ctypes.addressof(self.event), ctypes.addressof(self.plan)
+        # The library overwrites these three in each call.
+        self.event, self.plan, self.call = c.Event(), c.Plan(), c.Drive(on_stage=_on_stage)
+        self.call.event, self.call.plan = ctypes.pointer(self.event), ctypes.pointer(self.plan)
         _check(_library.library().weightmesh_course_init(self._course, given, options))
         # The library has pointed `settings` into its own memory. Assigning it makes a copy.
         options.settings = options.settings
         # This event changes nothing, but fills in the first `plan`.
-        self.drive(Kind.MARKS)
+        self.drive(c.EventKind.MARKS)
 
     def drive(
-        self, kind: Kind, stages: Iterator[None] | None = None, stop: int | None = None, **more: Any
-    ) -> Any:
+        self,
+        kind: c.EventKind,
+        stages: Iterator[None] | None = None,
+        stop: int | None = None,
+        **more: Any,
+    ) -> c.Plan:
         """Reports an event, and returns the new `plan`. `more` is passed to `describe`.
 
         `stop` is the step at which the script's present loop ends. The generator `stages` is
@@ -209,12 +134,12 @@ class Course:
 
         call, outer_context = self.call, self.call.context
         # Clear the event in place, because the library has its address.
-        ctypes.memmove(ctypes.byref(self.event), ctypes.byref(_NO_EVENT), ctypes.sizeof(Event))
+        ctypes.memmove(ctypes.byref(self.event), ctypes.byref(_NO_EVENT), ctypes.sizeof(c.Event))
         self.describe(kind=kind, has_stop=stop is not None, **more)
         self.event.stop = math.ceil(min(max(stop or 0, 0), STEP_MAX))
-        if kind < Kind.AFTER_ENTRY:  # the later kinds bring the marks of their own result
+        if kind < c.EventKind.AFTER_ENTRY:  # the later kinds bring the marks of their own result
             self._hand_over_marks()
-        call.context = on_stage
+        call.context = id(on_stage)
         status = _library.library().weightmesh_course_drive(self._course, call)
         call.context = outer_context  # calls nest if a signal handler saves within a step
         if errors:
@@ -231,9 +156,9 @@ class Course:
 
     def _do_stage(self, stage: int, stages: Iterator[None] | None) -> None:
         """Serves one callback of the library: shows a notice, fetches a record, or runs a stage."""
-        if stage == _NOTICE:
+        if stage == c.Stage.NOTICE:
             self.show_notice(self.plan.notice.decode())
-        elif stage == _RECORD:  # a sharded model gives one record for each shard
+        elif stage == c.Stage.RECORD:  # a sharded model gives one record for each shard
             records = [_read_record(saved) for saved in self.fetch_records() if saved]
             if records:
                 # Only the first mark and the length of the warm-up are taken from the records.
@@ -242,7 +167,7 @@ class Course:
                 self.describe({"step": 0, "marks": marks, "warm_up": warm_up})
         elif stages is not None:
             next(stages, None)
-        if stage == _PREPARE:
+        if stage == c.Stage.PREPARE:
             # Marks that this stage has raised must still travel with this round.
             self._hand_over_marks()
 
@@ -273,15 +198,15 @@ class Course:
         """Makes the next `lap` longer by `seconds`."""
         self._lap_began -= seconds
 
-    def streaming(self) -> _library.Streaming:
+    def streaming(self) -> c.Streaming:
         """The present settings of local steps, for the library's outer optimizer."""
-        streaming = _library.Streaming()
+        streaming = c.Streaming()
         _check(_library.library().weightmesh_course_streaming(self._course, streaming))
         return streaming
 
     def record(self) -> Saved:
         """The state of the schedule, for a checkpoint or a joiner. The keys are a stored format."""
-        record = Record()
+        record = c.Record()
         _check(_library.library().weightmesh_course_record(self._course, record))
         means = record.loss_means[: record.loss_mean_count]
         return {
@@ -295,9 +220,9 @@ class Course:
         }
 
 
-def _read_record(saved: Saved) -> Any:
+def _read_record(saved: Saved) -> c.Record:
     """The inverse of Course.record. Records of earlier releases lack some keys."""
-    record = Record(step=saved["step"], marks=tuple(saved.get("marks", ())))
+    record = c.Record(step=saved["step"], marks=tuple(saved.get("marks", ())))
     record.local_steps, record.fragments = saved.get("options", (0, 0))
     record.warm_up_steps = saved.get("warm_up", 0)
     first, means, record.loss_stretch = saved.get("curve", (None, (), 0))
@@ -312,5 +237,5 @@ def _is_whole(value: Any, least: int) -> bool:
 
 
 def _check(status: int) -> None:
-    if status != _library.OK:
+    if status != c.OK:
         raise ValueError(_library.message(None))

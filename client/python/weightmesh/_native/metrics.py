@@ -5,6 +5,7 @@ from __future__ import annotations
 import ctypes
 import logging
 
+from . import declarations as c
 from . import library as _library
 
 _log = logging.getLogger("weightmesh")
@@ -28,7 +29,7 @@ class MetricReporter:
     def report(self, handle: ctypes.c_void_p, name: str, value: float) -> None:
         """Warns once for each reason, since a script may make up a new name in every step."""
         status = _library.library().weightmesh_report(handle, encode_name(name), value)
-        if status != _library.INVALID:
+        if status != c.INVALID:
             return
         reason = _library.message(handle)
         if reason not in self._reasons:

@@ -23,11 +23,12 @@ import sys
 import weakref
 from typing import Any, Collection, NamedTuple
 
+from . import declarations as c
 from . import library as _library
 from .library import library
 from .metrics import MetricReporter, encode_name
 from .result import Result
-from .retry import RetryReason, Tries
+from .retry import Tries
 
 _log = logging.getLogger("weightmesh")
 
@@ -76,11 +77,11 @@ class Replica:
     "new" until the entry, and then "training", "alone", or "drained" if the daemon shuts down.
     """
 
-    def __init__(self, options: _library.Options, weights, waiting):
+    def __init__(self, options: c.Options, weights, waiting):
         self.status = "new"
         self.options = options
         self.blob = b""  # the record for joiners that came with the last weights of the others
-        self.totals = _library.Totals()  # of the last call
+        self.totals = c.Totals()  # of the last call
         self.on_all = weights.ranks.on_all
         self._weights = weights
         self._holders = weights.holders  # the ranks that have a copy of these very weights
@@ -91,12 +92,12 @@ class Replica:
         self._why_alone = ""  # the last reason that was logged
         self._told_alone_at = 0.0
         self._round = 0  # the last round in which this replica has taken part
-        self._marks = (ctypes.c_uint64 * _library.MARKS)()
-        self._done = _library.Round()  # the library overwrites it in each call
-        self._requests = _library.Requests()  # the same
+        self._marks = (ctypes.c_uint64 * c.MARKS)()
+        self._done = c.Round()  # the library overwrites it in each call
+        self._requests = c.Requests()  # the same
         self._is_quantized = ctypes.c_int()
         self._metrics = MetricReporter()
-        self._in_lockstep = options.mode in (0, _library.LOCKSTEP)  # 0 is the default
+        self._in_lockstep = options.mode in (0, c.LOCKSTEP)  # 0 is the default
         # weightmesh_exchange waits for its round, and weightmesh_step lets it overlap training.
         waits = self._in_lockstep and not options.fragments
         self._exchange = library().weightmesh_exchange if waits else library().weightmesh_step
@@ -113,12 +114,12 @@ class Replica:
         if not result.in_mesh and self.options.replicas_min > 1:
             why = _library.message(self._handle).replace("; training goes on alone", "")
             _log.warning("%s; the run needs this replica, so it waits for the daemon", why)
-            tries = Tries(RetryReason.NO_DAEMON)
+            tries = Tries(c.Setback.NO_DAEMON)
             while not result.in_mesh and tries.await_next():
                 result = self._attach(function, position)
-        self._update_status(_library.OK if result.in_mesh else _library.ALONE)
+        self._update_status(c.OK if result.in_mesh else c.ALONE)
         # All founders have copied one replica's weights, so NaN there would ruin the whole run.
-        has_copied = self.options.allow_different_init == _library.COPY_FIRST and result.start_id
+        has_copied = self.options.allow_different_init == c.COPY_FIRST and result.start_id
         if has_copied and self.totals.replicas > 1 and any(map(_has_nan, self._weights.all())):
             self.leave()
             raise RuntimeError(
@@ -149,14 +150,14 @@ class Replica:
     def _attach(self, function, position, options=None) -> Result:
         """Replaces the handle by one from `function`, the library's call to enter or join."""
         self.leave()
-        joined, handle = _library.Joined(), ctypes.c_void_p()
+        joined, handle = c.Joined(), ctypes.c_void_p()
         options = options or self.options
         options.start_step = position.step
         try:
             with self.waiting:
                 tensors = self._weights.describe()
                 status = function(options, tensors, self._weights.loaded, joined, handle)
-            if status not in (_library.OK, _library.ALONE):
+            if status not in (c.OK, c.ALONE):
                 raise _error(status, _library.message(handle))
         except BaseException:  # Ctrl-C, too
             library().weightmesh_detach(handle)
@@ -171,7 +172,7 @@ class Replica:
             self._tell_position(position)
         self.look()
         return self._result(
-            status == _library.OK,
+            status == c.OK,
             rejoined=bool(joined.round),
             start_id=joined.start_id,
             rounds_before=joined.rounds_before,
@@ -179,8 +180,8 @@ class Replica:
 
     def lend_handle(self, drive) -> None:
         """Fills in a weightmesh_drive, so that the library's schedule makes the next round."""
-        drive.handle, drive.weights = self._handle, ctypes.addressof(self._weights.loaded)
-        drive.round, drive.totals = ctypes.addressof(self._done), ctypes.addressof(self.totals)
+        drive.handle, drive.weights = self._handle, ctypes.pointer(self._weights.loaded)
+        drive.round, drive.totals = ctypes.pointer(self._done), ctypes.pointer(self.totals)
 
     def exchange(self, position, is_idle: bool = False, status: int | None = None) -> Result:
         """Takes part in one round.
@@ -212,9 +213,9 @@ class Replica:
         self.waiting.note_round(done.wait_seconds)
         if done.rejoined:
             self.blob = _blob(done)
-        arrived = done.pulls[_library.ARRIVED]
+        arrived = done.pulls[c.ARRIVED]
         fell_behind = self._in_lockstep and 0 < self._round < done.round - 1  # a round was missed
-        if done.round or done.published or not self.options.has_global_model:
+        if done.round or done.published or self.options.engine != c.GLOBAL_MODEL:
             self._round = done.round
         return self._result(
             self._update_status(status),
@@ -224,9 +225,8 @@ class Replica:
             healed=bool(done.healed),
             segments=done.segments,
             arrived=arrived,
-            late=done.pulls[_library.LATE],
-            refused=done.pulls[_library.PEER_REFUSED],
-            mixed=_averaged_segments(done),
+            late=done.pulls[c.LATE],
+            refused=done.pulls[c.PEER_REFUSED],
             difference_squared=done.difference_squared,
             wait_seconds=done.wait_seconds,
             in_flight=bool(done.in_flight),
@@ -238,20 +238,20 @@ class Replica:
     def agree(self, position, epsilon: float | None, seconds: float | None) -> Result:
         """Takes part in a consensus. It waits `seconds` for the others, or a default time."""
         epsilon = _DEFAULT_EPSILON if epsilon is None else epsilon
-        done = _library.Agreement()
+        done = c.Agreement()
         with self.waiting:
             weights, timeout_ms = self._tell_position(position), int((seconds or 0) * 1000)
             status = library().weightmesh_consensus(
                 self._handle, weights, epsilon, timeout_ms, done
             )
-        if status == _library.NO_CONSENSUS:
+        if status == c.NO_CONSENSUS:
             extra = {"is_about_minority": bool(done.is_partial)}
             _log.warning("no consensus: %s", _library.message(self._handle), extra=extra)
         if done.warning:
             _log.warning("%s", done.warning.decode())
         in_mesh = self._update_status(status)
         # A partial consensus is one among replicas that are cut off from the rest of the run.
-        agreed = status == _library.OK or bool(done.is_partial)
+        agreed = status == c.OK or bool(done.is_partial)
         self.blob, self._round = b"", done.last_round or self._round
         self.look()
         result = self._result(
@@ -274,7 +274,7 @@ class Replica:
             is_unchanged=bool(done.is_unchanged),
         )
 
-    def set_streaming(self, streaming: _library.Streaming) -> None:
+    def set_streaming(self, streaming: c.Streaming) -> None:
         """Sets the library's outer optimizer for the next rounds."""
         library().weightmesh_set_streaming(self._handle, streaming)
 
@@ -300,7 +300,7 @@ class Replica:
         """
         is_worth = ctypes.c_int()
         status = library().weightmesh_read_global(self._handle, first, count, address, is_worth)
-        if count and status != _library.OK:  # without a handle the answer is only False
+        if count and status != c.OK:  # without a handle the answer is only False
             raise _error(status, _library.message(self._handle))
         return bool(is_worth.value)
 
@@ -345,7 +345,7 @@ class Replica:
     def poll_request(self) -> Request:
         """Asks this rank's daemon what an operator wants. The first call promises to obey."""
         poll = library().weightmesh_poll_requests
-        if self._handle is None or poll(self._handle, self._requests) != _library.OK:
+        if self._handle is None or poll(self._handle, self._requests) != c.OK:
             self._requests.at_next_save = 0
             return Request()
         return Request(self._requests.checkpoint, bool(self._requests.stop))
@@ -372,7 +372,7 @@ class Replica:
                 self._handle, ticket, step, os.fsencode(path), reason
             )
 
-    def look(self) -> _library.Totals:
+    def look(self) -> c.Totals:
         """Renews `totals`."""
         if self._handle is not None:
             library().weightmesh_stats(self._handle, self.totals)
@@ -397,7 +397,7 @@ class Replica:
         more.update(is_apart=bool(totals.is_apart), shared_step=totals.shared_step)
         return Result(in_mesh, totals.step, totals.marks[:], heard, round, **more)
 
-    def _tell_position(self, position) -> _library.Weights:
+    def _tell_position(self, position) -> c.Weights:
         """Gives the library the step and the marks. Returns the weights for its next call."""
         self._marks[:] = position.marks
         library().weightmesh_set_step(self._handle, position.step, self._marks)
@@ -408,16 +408,16 @@ class Replica:
 
         Returns whether the replica has taken part in rounds, even if they brought nothing.
         """
-        if status in (_library.OK, _library.INTERRUPTED, _library.NO_CONSENSUS):
+        if status in (c.OK, c.INTERRUPTED, c.NO_CONSENSUS):
             if self.status not in ("new", "training"):
                 _log.warning("%s is back in its run", self.options.replica_name.decode())
             self.status = "training"
             return True
         why = _library.message(self._handle)
-        if status not in (_library.ALONE, _library.DRAINED):
+        if status not in (c.ALONE, c.DRAINED):
             raise _error(status, why)
         before = self.status
-        self.status = "drained" if status == _library.DRAINED or before == "drained" else "alone"
+        self.status = "drained" if status == c.DRAINED or before == "drained" else "alone"
         is_news = why != self._why_alone and time.monotonic() > self._told_alone_at + _ALONE_SECONDS
         if self.status != before or is_news:
             self._why_alone, self._told_alone_at = why, time.monotonic()
@@ -429,27 +429,14 @@ def _has_nan(value: Any) -> bool:
     return bool((value != value).any())  # this works for tensors and for NumPy arrays
 
 
-def _averaged_segments(done: _library.Round) -> bytes:
-    """For each segment, whether it was averaged as usual. Empty if all were.
-
-    Only such segments suit an outer step. An *uneven* one involves a replica on a slow link, which
-    takes part in fewer rounds.
-    """
-    if not done.mixed or (done.pulls[_library.ARRIVED] == done.segments and not done.uneven):
-        return b""
-    mixed = ctypes.string_at(done.mixed, done.mixed_count)
-    uneven = ctypes.string_at(done.uneven, len(mixed)) if done.uneven else bytes(len(mixed))
-    return bytes(is_mixed and not is_uneven for is_mixed, is_uneven in zip(mixed, uneven))
-
-
-def _blob(result: _library.Joined | _library.Round) -> bytes:
+def _blob(result: c.Joined | c.Round) -> bytes:
     return ctypes.string_at(result.blob, result.blob_bytes) if result.blob else b""
 
 
 def _error(status: int, why: str) -> Exception:
-    if status == _library.INVALID:
+    if status == c.INVALID:
         return ValueError(why)
-    if status == _library.INTERRUPTED:
+    if status == c.INTERRUPTED:
         return InterruptedError("a signal ended the wait for the run")
     return RuntimeError(why)
 
@@ -461,6 +448,6 @@ def _leave(handle: ctypes.c_void_p, process: int, waiting) -> None:
     with waiting:
         # An exception is being handled, or has ended the script.
         if isinstance(sys.exc_info()[1] or getattr(sys, "last_value", None), Exception):
-            library().weightmesh_tell(handle, _library.TELL_FAILURE, 0)
+            library().weightmesh_tell(handle, c.TELL_FAILURE, 0)
         library().weightmesh_leave(handle)
     library().weightmesh_detach(handle)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import NamedTuple
 from collections.abc import Sequence
 
-from . import library as _library
+from . import declarations as c
 
 
 class Result(NamedTuple):
@@ -13,7 +13,7 @@ class Result(NamedTuple):
 
     in_mesh: bool  # False: the replica is alone
     step: int = 0  # of the weights
-    marks: Sequence[int] = (0,) * _library.MARKS
+    marks: Sequence[int] = (0,) * c.MARKS
     heard: int = 0  # the highest step among the weights that were mixed; 0: none
     round: int = 0  # the last one that was mixed; 0: none
     rejoined: bool = False  # the weights of the others have replaced the model's
@@ -29,7 +29,6 @@ class Result(NamedTuple):
     arrived: int = 0
     late: int = 0
     refused: int = 0
-    mixed: bytes = b""  # for each segment, whether it was averaged as usual; empty if all were
     difference_squared: float = 0.0  # between the peers' weights and ours, summed
     wait_seconds: float = 0.0
     in_flight: bool = False  # the last round goes on, so nothing was mixed or published

@@ -7,36 +7,18 @@ use the same pauses and limits as the library's own.
 
 from __future__ import annotations
 
-import ctypes
-import enum
 import time
 
-from .library import Sized, fields, library
-
-
-class RetryReason(enum.IntEnum):
-    """Why an attempt has failed: the values of weightmesh_setback that this package uses."""
-
-    NO_DAEMON = 1
-    STILL_ALONE = 4  # a disconnected replica could not return to its run
-    FOUNDER_LOST = 5  # a replica died while the starting replicas copied their state
-    SHARDS_APART = 6  # the shards of a replica have not all joined at the same step
-    NO_BLOB = 7  # no replica has published the metadata for joiners
-    NO_DONOR = 8  # no replica has sent the weights or the state
-
-
-class Retry(Sized):
-    """weightmesh_retry: whether to try again, after which pause, and with which timeout."""
-
-    _fields_ = fields(("again pause_ms patience_ms", ctypes.c_uint64))
+from . import declarations as c
+from .library import library
 
 
 class Tries:
     """Counts consecutive failures of one kind. `next` is the library's decision after them."""
 
-    def __init__(self, reason: RetryReason) -> None:
+    def __init__(self, reason: c.Setback) -> None:
         self.failures = 0
-        self.next = Retry()
+        self.next = c.Retry()
         self._reason = reason
         self._first_failure = 0.0
         self._query_policy(0, 0)

@@ -10,42 +10,10 @@ A *replica* is one copy of the model, and may consist of several processes, its 
 
 from __future__ import annotations
 
-import ctypes
-import enum
 from typing import NamedTuple
 
-from .library import OK, Sized, fields, library
-
-
-class Boundary(enum.IntEnum):
-    """Where the training loop is: weightmesh_boundary. It is always between two updates."""
-
-    AFTER_STEP = 0
-    BETWEEN_STEPS = 1  # outside the loop's body, so the script cannot catch Ctrl-C here
-    EPOCH_END = 2
-    RUN_END = 3
-    AFTER_RUN = 4  # the script's code after the last epoch has run, too
-
-
-class WriteKind(enum.IntEnum):
-    """Which checkpoint to write: weightmesh_write."""
-
-    NONE = 0
-    PERIODIC = 1  # in the background, by one of the replicas that share the file
-    OWN = 2  # in the background if possible, by this replica
-    LAST = 3  # before an exit; it cancels a running write
-
-
-class Sequel(enum.IntEnum):
-    """What follows the write: weightmesh_sequel."""
-
-    CONTINUE = 0
-    CALL_HANDLER = 1  # run the script's signal handler, and take one more step
-    INTERRUPT = 2  # pass Ctrl-C on to the script
-    EXIT = 3  # exit with 128 + the signal's number
-    RETURN = 4  # end the loop, and let the script continue
-    STOP = 5  # exit because an operator has asked, unless the write has failed
-    RESTART = 6  # restart the script on all machines, unless the write has failed
+from . import declarations as c
+from .library import library
 
 
 class Events(NamedTuple):
@@ -80,29 +48,15 @@ class SavePlan(NamedTuple):
     """What to do, in this order: a global average, a write, and the sequel."""
 
     averages: bool = False
-    write: WriteKind = WriteKind.NONE
-    sequel: Sequel = Sequel.CONTINUE
+    write: c.Write = c.Write.NO_WRITE
+    sequel: c.Sequel = c.Sequel.CONTINUE
 
 
-_FACTS = "boundary", *Events._fields, *WriteState._fields  # in the order of the C struct
-
-
-# weightmesh_save_facts
-class _Facts(Sized):
-    _fields_ = fields((" ".join(_FACTS), ctypes.c_uint64))
-
-
-# weightmesh_save_plan
-class _Plan(Sized):
-    _fields_ = fields((" ".join(SavePlan._fields), ctypes.c_uint64))
-
-
-def plan_save(boundary: Boundary, events: Events, state: WriteState) -> SavePlan:
+def plan_save(boundary: c.Boundary, events: Events, state: WriteState) -> SavePlan:
     """Asks the library what to do now."""
-    values = boundary, *events, *state
-    facts = _Facts(**dict(zip(_FACTS, values)))
-    plan = _Plan()
+    facts = c.SaveFacts(boundary=boundary, **events._asdict(), **state._asdict())
+    plan = c.SavePlan()
     status = library().weightmesh_plan_save(facts, plan)
-    if status != OK:
+    if status != c.OK:
         raise RuntimeError(f"the library cannot plan a checkpoint (status {status})")
-    return SavePlan(bool(plan.averages), WriteKind(plan.write), Sequel(plan.sequel))
+    return SavePlan(bool(plan.averages), c.Write(plan.write), c.Sequel(plan.sequel))

@@ -17,13 +17,8 @@ import ctypes
 from typing import Any, Callable
 from collections.abc import Iterator, Sequence
 
+from . import declarations as c
 from . import library as _library
-
-_NUMBER = ctypes.c_uint64
-_CONTEXT = ctypes.py_object  # the Parts object, which the library passes to each callback
-_COPY = ctypes.CFUNCTYPE(ctypes.c_int, _NUMBER, _NUMBER, ctypes.c_void_p, ctypes.c_size_t, _CONTEXT)
-_WANTS = ctypes.CFUNCTYPE(ctypes.c_int, _NUMBER, _NUMBER, _CONTEXT)
-_END = ctypes.CFUNCTYPE(None, ctypes.c_int, ctypes.c_char_p, _CONTEXT)
 
 # The buffers that make up one part, in order. Each is valid until the next one is requested.
 Pieces = Iterator[memoryview]
@@ -38,7 +33,7 @@ class InvalidTransfer(TransferError):
 
 
 class UnfitReplicas(RuntimeError):
-    """The replicas are incompatible, as with different releases. Retrying does not help."""
+    """The replicas are incompatible. Retrying does not help."""
 
 
 class _Cursor:
@@ -62,7 +57,7 @@ class Parts:
         source: Callable[[int], Pieces],
         sink: Callable[[int, int], Pieces | None],
     ) -> None:
-        self.sizes = (_NUMBER * len(sizes))(*sizes)
+        self.sizes = (ctypes.c_uint64 * len(sizes))(*sizes)
         self.error: Exception | None = None  # a TransferError, or what `source` or `sink` raised
         self.on_end: Callable[[Exception | None], None] = lambda _error: None
         self._source, self._sink = source, sink
@@ -103,48 +98,29 @@ class Parts:
 
     def end(self, status: int, message: bytes) -> None:
         """The library's last callback."""
-        if status != _library.OK and self.error is None:
-            kinds = {_library.INVALID: InvalidTransfer, _library.REFUSED: UnfitReplicas}
+        if status != c.OK and self.error is None:
+            kinds = {c.INVALID: InvalidTransfer, c.REFUSED: UnfitReplicas}
             self.error = kinds.get(status, TransferError)(message.decode(errors="replace"))
         _under_way.discard(self)
         self.on_end(self.error)
 
 
-def _read(part: int, offset: int, address: int, size: int, parts: Parts) -> bool:
-    return parts.copy(True, part, offset, address, size)
-
-
-def _write(part: int, offset: int, address: int, size: int, parts: Parts) -> bool:
-    return parts.copy(False, part, offset, address, size)
-
-
 _under_way: set[Parts] = set()  # keeps them alive while the library has their addresses
 # By field of Transfer. All transfers share these C functions, and differ by their context.
 _CALLBACKS: dict[str, Any] = {
-    "read": _COPY(_read),
-    "wants": _WANTS(lambda part, size, parts: parts.wants(part, size)),
-    "write": _COPY(_write),
-    "end": _END(lambda status, message, parts: parts.end(status, message)),
+    "read": c.READ(lambda *given: _library.object_at(given[-1]).copy(True, *given[:-1])),
+    "wants": c.WANTS(lambda part, size, parts: _library.object_at(parts).wants(part, size)),
+    "write": c.WRITE(lambda *given: _library.object_at(given[-1]).copy(False, *given[:-1])),
+    "end": c.END(lambda status, message, parts: _library.object_at(parts).end(status, message)),
 }
 
 
-class Transfer(_library.Sized):
+class Transfer(c.Transfer):
     """weightmesh_transfer. The caller sets three fields, and `describe` sets the rest.
 
     `meeting` is an id that all participants share, and `replicas` is their number. The replica with
     the highest `rank`, a priority, wins.
     """
-
-    _fields_ = _library.fields(
-        ("meeting replicas guest parts window_bytes rank patience_ms", _NUMBER),
-        ("sizes", ctypes.POINTER(_NUMBER)),
-        ("read", _COPY),
-        ("wants", _WANTS),
-        ("write", _COPY),
-        ("context", _CONTEXT),
-        ("end", _END),
-        ("is_brief", _NUMBER),
-    )
 
     def asks_for_brief(self) -> bool:
         """Whether the joiner wants compressed state."""
@@ -153,13 +129,13 @@ class Transfer(_library.Sized):
     def describe(self, parts: Parts) -> None:
         """Points this struct at `parts`, which then stays alive until its `end` is called."""
         _under_way.add(parts)
-        self.parts, self.sizes, self.context = len(parts.sizes), parts.sizes, parts
+        self.parts, self.sizes, self.context = len(parts.sizes), parts.sizes, id(parts)
         for name, callback in _CALLBACKS.items():
             setattr(self, name, callback)
 
-    def run(self, options: _library.Options, parts: Parts) -> None:
+    def run(self, options: c.Options, parts: Parts) -> None:
         """Takes part in the transfer, and blocks until it ends. Raises `parts.error` on failure."""
         self.describe(parts)
         status = _library.library().weightmesh_transfer_state(options, self, None, 0)
-        if status != _library.OK:
+        if status != c.OK:
             raise parts.error or MemoryError("the library has no memory for a transfer")

@@ -9,7 +9,7 @@ from typing import Callable
 # The module `signal` only adds enums to this one, and that costs more than the calls themselves.
 import _signal as signal
 
-from . import library as _library
+from . import declarations as c
 from .wait_line import WaitLine
 
 _SIGNALS = (signal.SIGINT, signal.SIGTERM)
@@ -28,11 +28,11 @@ class Waiting:
         self.ends_wait: Callable[[], bool] = bool
         self.prepare_join = lambda blob: True
         self.open_state = lambda sends, address: False
-        self.state_callback = _library.OPEN_STATE(self._open_state)
+        self.state_callback = c.OPEN_STATE(self._open_state)
         self.touch = lambda first, count, writes: None
-        self.touch_callback = _library.TOUCH(self._touch)
-        self.callback = _library.PROGRESS(self._progress)
-        self.join_callback = _library.PREPARE_JOIN(self._prepare_join)
+        self.touch_callback = c.TOUCH(self._touch)
+        self.callback = c.PROGRESS(self._progress)
+        self.join_callback = c.PREPARE_JOIN(self._prepare_join)
         self._error = None
         self._received = []
         self._handlers = {}

@@ -29,10 +29,10 @@ from typing import Sequence
 import torch
 import torch.distributed as dist
 
-from .._native import library as _library
+from .._native import declarations as c
 from .._native.replica import Replica
 from .._native.result import Result
-from .._native.retry import RetryReason, Tries
+from .._native.retry import Tries
 
 _log = logging.getLogger("weightmesh")
 
@@ -43,12 +43,11 @@ _POLL_SECONDS = 0.002  # within that wait
 _ALONE = Result(in_mesh=False)
 
 
-def options_of_shard(options: _library.Options, weights) -> _library.Options:
+def options_of_shard(options: c.Options, weights) -> c.Options:
     """A copy of the replica's options for this rank's shard and its run."""
     own = type(options).from_buffer_copy(options)
-    own.has_global_model = options.has_global_model
     own.run_id = b"%s#%d" % (options.run_id, weights.shard)
-    own.rejoin_timeout_ms = _library.NEVER_REJOIN  # no shard may do that by itself
+    own.rejoin_timeout_ms = c.NEVER_REJOIN  # no shard may do that by itself
     own.original = options  # keeps alive what the copy points to
     return own
 
@@ -64,8 +63,8 @@ class ShardedReplica:
         self.status = "new"
         self._weights = weights
         self._rejoin_timeout_ms = options.original.rejoin_timeout_ms
-        self._in_lockstep = options.mode in (0, _library.LOCKSTEP)  # all wait for each round
-        self._returns = Tries(RetryReason.STILL_ALONE)  # the backoff for attempts to rejoin
+        self._in_lockstep = options.mode in (0, c.LOCKSTEP)  # all wait for each round
+        self._returns = Tries(c.Setback.STILL_ALONE)  # the backoff for attempts to rejoin
         self._retry_at = 0.0
         self._shard = Replica(options, weights, waiting)
 
@@ -96,7 +95,7 @@ class ShardedReplica:
             # If the run had already started, all shards must join it at once.
             if result.in_mesh and not result.start_id:
                 limits = self.options.start_timeout_ms, self.options.start_patience_ms
-                tries = Tries(RetryReason.SHARDS_APART)
+                tries = Tries(c.Setback.SHARDS_APART)
                 result = self._join(position, *limits)
                 while not result.in_mesh:
                     if not tries.await_next():
@@ -113,7 +112,7 @@ class ShardedReplica:
     def exchange(self, position, status: int | None = None) -> Result:
         """Takes part in one round. If the replica is alone, it tries to rejoin, with a backoff."""
         result = self._exchange(position, status) if self.status == "training" else _ALONE
-        if result.in_mesh or self._rejoin_timeout_ms == _library.NEVER_REJOIN:
+        if result.in_mesh or self._rejoin_timeout_ms == c.NEVER_REJOIN:
             return result
         began = time.monotonic()
         if self.on_all(lambda: began < self._retry_at)[0]:  # shard 0's clock decides for all
@@ -162,8 +161,7 @@ class ShardedReplica:
         self._update_status(in_mesh)
         if not in_mesh:
             return _ALONE
-        # `mixed` says which segments were averaged, and so must be this shard's own.
-        return _combine(results)._replace(mixed=results[self._weights.shard].mixed)
+        return _combine(results)
 
     def _join(self, position, timeout_ms: int, patience_ms: int) -> Result:
         """Joins with all shards. Either all take the run's weights, or all keep their own.

@@ -32,8 +32,8 @@ from typing import Any, NamedTuple
 from .._base.job import Job
 from .._base.model_version import VersionTracker
 from .._model.weights import Weights
-from .._native import library as _library
-from .._native.retry import RetryReason, Tries
+from .._native import declarations as c
+from .._native.retry import Tries
 from .._native.transfer import InvalidTransfer, Transfer, TransferError, UnfitReplicas
 from .._values.packing import STATE, Packed
 from .parts import State
@@ -66,7 +66,7 @@ class Handover:
 
     def __init__(
         self,
-        options: _library.Options,
+        options: c.Options,
         weights: Weights,
         state: State,
         tracker: VersionTracker,
@@ -81,7 +81,7 @@ class Handover:
         self._needs_transfer = False  # the blob is not enough for this join
         self._fetch_error: Exception | None = None  # from `_end_fetch` until the next attempt
         self.has_set_weights = False  # `start` has replaced the weights that the library gave
-        self._blob_tries = Tries(RetryReason.NO_BLOB)  # counts the joins that found no blob
+        self._blob_tries = Tries(c.Setback.NO_BLOB)  # counts the joins that found no blob
         # Frozen parameters have changed during a transfer, as those of an EMA teacher do. From then
         # on they are copied before they are sent.
         self._copies_frozen = False
@@ -114,12 +114,8 @@ class Handover:
         return packed is not None
 
     def _compresses_state(self) -> bool:
-        """Whether to compress the optimizer's state (brief.py).
-
-        That is done only with local_steps="auto". There all machines have one release, so all can
-        read it.
-        """
-        return self._options.has_global_model and self._weights.optimizers is not None
+        """Whether to compress the optimizer's state (brief.py): with "auto", for slow links."""
+        return self._options.engine == c.GLOBAL_MODEL and self._weights.optimizers is not None
 
     def _snapshot(self, is_brief: bool) -> Packed | None:
         """Copies the state for a joiner, because training continues during the transfer."""
@@ -159,7 +155,7 @@ class Handover:
                 return True
             may_retry = self._blob_tries.note_failure()
             return not may_retry  # after the last try the join goes on without a blob
-        self._blob_tries = Tries(RetryReason.NO_BLOB)
+        self._blob_tries = Tries(c.Setback.NO_BLOB)
         # "large" names the objects in `state` that did not fit into the blob.
         self._needs_transfer = self._weights.has_unmixed or bool(record["state"]["large"])
         return True

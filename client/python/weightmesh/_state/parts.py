@@ -28,7 +28,7 @@ import math
 import sys
 from typing import TYPE_CHECKING, Any, Callable, Container, Iterable, Iterator, Mapping
 
-from .._native import library as _library
+from .._native import declarations as c
 from .._values.encoding import NeedsTransfer, decode, encode
 from .._values.extra_state import keep_own
 from .._values.objects import CodeRestorer, Split
@@ -45,7 +45,7 @@ if TYPE_CHECKING:
 _log = logging.getLogger("weightmesh")
 
 # The room in the blob for the parts and their learning rates. 8 KiB are left for its other fields.
-_ROOM = _library.BLOB_BYTES_MAX - 8192
+_ROOM = c.BLOB_BYTES_MAX - 8192
 _SCHEDULES = ".schedules"  # the key of `_about_schedules` in a checkpoint's state
 
 

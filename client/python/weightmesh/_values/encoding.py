@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Callable
 from collections.abc import Mapping
 
 from .._base.types import Array
-from .._native import library as _library
+from .._native import declarations as c
 from .values import Simplifier, is_array, is_tensor, make, torch_dtype, unfit
 
 if TYPE_CHECKING:
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 # The largest tensor that is written into the JSON itself. Such JSON must fit into the *blob*, the
 # small record that the daemon keeps for machines that join. A number takes roughly 8 characters or
 # more, so a larger tensor could never fit.
-_INLINE_NUMBERS_MAX = _library.BLOB_BYTES_MAX // 8
+_INLINE_NUMBERS_MAX = c.BLOB_BYTES_MAX // 8
 _SEQUENCES = {"list": list, "tuple": tuple, "set": set, "bytes": bytes}
 
 

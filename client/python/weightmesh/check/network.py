@@ -128,7 +128,7 @@ class _Link:
         self._context.recorder.progress("waiting for the other machine")
         seconds, seed = self._settings.join_seconds, self._settings.seed
         deadline = time.monotonic() + seconds
-        handshakes = Handshakes(daemon.client.certificate)
+        handshakes = Handshakes(daemon.client.program, daemon.client.certificate)
         while len(daemon.client.query("topology")["nodes"]) < 2:
             is_late = time.monotonic() > deadline
             if seed:

@@ -24,7 +24,7 @@ import logging
 import os
 import urllib.parse
 import zlib
-from typing import Any, Callable, NamedTuple, cast
+from typing import Any, Callable, NamedTuple
 from collections.abc import Iterable, Iterator, Mapping
 
 import torch
@@ -33,8 +33,8 @@ from .._base import once
 from .._base.job import JOB_START_OVER_VARIABLE, START_OVER_VARIABLE
 from .._base.model_version import ModelVersion
 from .._mesh.mesh import Mesh
-from .._mesh.training import Training
-from .._native.replica import Replica, Request
+from .._mesh import options
+from .._native.replica import Request
 from .._ranks.ranks import Ranks
 from ._averages import warn_of_copies
 from ._data_order import give_own_order
@@ -78,55 +78,50 @@ class ResumedMesh(Mesh):
         self._given_version = version
         self._starts_quantized = version is not None and version.is_quantized
         super().__init__(model, **arguments)
-        # Mesh's private parts: the version that was loaded, and the state of the training.
-        resumed, training = cast(Any, self._resumed), cast(Training, self._training)
-        is_foreign = training.has_dropped_checkpoint and resumed.run_id != self.run_id
-        # The name of the dropped run, or None.
-        self.dropped_run: str | None = resumed.run_id if is_foreign else None
+        loaded_run = self._resumed.run_id if self._resumed else self.run_id
+        is_foreign = self._has_dropped_checkpoint and loaded_run != self.run_id
+        self.dropped_run = loaded_run if is_foreign else None  # its name
 
     @staticmethod
     def _read_start_over(name: object, checkpoint: object) -> str:
         """Nothing is left to do: ResumeMarker has started over before the framework loaded."""
         return ""
 
-    def _start(self, *arguments: object) -> None:
+    def _start(self, settings: options.Settings) -> None:
         """Mesh calls this to enter the run. It gets the record as if from its own checkpoint."""
         # The record describes the checkpoint's step, and does not fit any other.
         self._record = self._given_record if self.steps == self._given_step else None
         if self._given_version is not None:
-            cast(Any, self)._resumed = self._given_version._replace(step=self.steps)
-        super()._start(*arguments)  # type: ignore[no-untyped-call]
+            self._resumed = self._given_version._replace(step=self.steps)
+        super()._start(settings)
 
     def record(self) -> Record:
         """What the framework must store in its checkpoint, for the constructor's `record`."""
         # The course is the sync schedule. It has a state only if syncs are several steps apart.
-        course = cast(Training, self._training).course
+        course = self._training.course
         record = course.record() if course.has_local_steps else {"step": self.steps}
-        version = self.version()
-        # Release 0.6 cannot read the last field, `is_quantized`, so it is stored only if it is set.
-        fields = list(version) if version.is_quantized else list(version[:-1])
-        return {**record, "version": fields}
+        return {**record, "version": list(self.version())}
 
     def show_loss(self, loss: float) -> None:
         """Shows the loss to operators. Unlike `report`, it does not feed the sync schedule."""
         with contextlib.suppress(ValueError):  # the script has used up all report names
-            cast(Replica, self._replica).report("loss", loss)
+            self._replica.report("loss", loss)
 
     def poll_request(self) -> Request:
         """The open request of an operator, as from `weightmesh checkpoint` or `stop`."""
-        request: Request = cast(Replica, self._replica).poll_request()
+        request: Request = self._replica.poll_request()
         return request
 
     def report_checkpoint(
         self, ticket: int, step: int, path: str, error: str | None = None
     ) -> None:
         """Tells the daemon of a checkpoint. `ticket` names the request that it answers, or 0."""
-        cast(Replica, self._replica).report_checkpoint(ticket, step, path, error)
+        self._replica.report_checkpoint(ticket, step, path, error)
 
     def version(self) -> ModelVersion:
         """Which run and step this process's weights are from, and whether all agree on them."""
-        version: ModelVersion = cast(Training, self._training).version_tracker.version()
-        is_quantized = not version.is_agreed and cast(Replica, self._replica).is_quantized()
+        version: ModelVersion = self._training.version_tracker.version()
+        is_quantized = not version.is_agreed and self._replica.is_quantized()
         return version._replace(is_quantized=is_quantized)
 
 

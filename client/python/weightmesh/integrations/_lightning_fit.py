@@ -19,7 +19,7 @@ from typing import Any
 import torch
 
 from .._mesh.loops import not_the_final_model
-from .._native.saving import WriteKind
+from .._native import declarations as c
 from .._ranks.process_group import world_ranks
 from .._ranks.ranks import Ranks
 from ._averages import Average
@@ -189,7 +189,7 @@ class Fit:
 
     def _carry_out_save_plan(self) -> None:
         plan = self._replica.stop_handler.plan
-        if plan.write == WriteKind.LAST:  # a signal or a stop ends the training
+        if plan.write == c.Write.LAST_WRITE:  # a signal or a stop ends the training
             self._checkpoints.mark_interrupted()
             self._save_for_resume(plan.averages)
             own_exit = functools.partial(make_exit, self._trainer)

@@ -26,7 +26,8 @@ from .._base.secrets import without_url_secrets
 from .._lifecycle.controller import Controller, MakeExit, end_script
 from .._lifecycle.signals import ENDING, signals
 from .._lifecycle.writes import Operator
-from .._native.saving import Boundary, SavePlan, Sequel, WriteKind
+from .._native import declarations as c
+from .._native.saving import SavePlan
 from .._ranks.ranks import Ranks
 from .._storage.entries import Saved
 from .._storage.locations import local_locations
@@ -49,7 +50,7 @@ class StopHandler:
     @property
     def is_urgent(self) -> bool:
         """Whether SIGTERM, SIGHUP or Ctrl-C has come, which leave no time for a global average."""
-        return self.plan.write == WriteKind.LAST and not self.plan.averages
+        return self.plan.write == c.Write.LAST_WRITE and not self.plan.averages
 
     @property
     def has_run_script_handler(self) -> bool:
@@ -63,10 +64,10 @@ class StopHandler:
         signals.interrupt.note_step()
         # `take_signal` is true after SIGUSR1, with which Slurm announces its time limit.
         self.plan = self._controller.decide(
-            Boundary.AFTER_STEP, is_time_up=_time_limit.take_signal()
+            c.Boundary.AFTER_STEP, is_time_up=_time_limit.take_signal()
         )
         # The deferral of Ctrl-C must not time out before `conclude`.
-        signals.interrupt.is_saving = self.plan.sequel == Sequel.INTERRUPT
+        signals.interrupt.is_saving = self.plan.sequel == c.Sequel.INTERRUPT
 
     def save(self, folder: str, save: Callable[[str], Saved]) -> None:
         """Calls save(folder). If that fails before a forced exit, it saves to a local disk."""
@@ -76,7 +77,7 @@ class StopHandler:
                 return save(folder)
             except Exception as error:
                 # The training goes on after these failures, so no emergency copy is needed.
-                if self.plan.write == WriteKind.OWN or self.plan.sequel == Sequel.STOP:
+                if self.plan.write == c.Write.OWN_WRITE or self.plan.sequel == c.Sequel.STOP:
                     raise
                 for fallback in local_locations(Path(without_url_secrets(folder))):
                     with contextlib.suppress(Exception):
@@ -100,8 +101,8 @@ class StopHandler:
         """
         controller, sequel = self._controller, self.plan.sequel
         signals.interrupt.is_saving = False
-        if sequel == Sequel.CALL_HANDLER and make_exit is not None:
-            sequel = Sequel.EXIT
+        if sequel == c.Sequel.CALL_HANDLER and make_exit is not None:
+            sequel = c.Sequel.EXIT
         ends_loop = controller.conclude(
             sequel, controller.announce_resume, make_exit=make_exit or SystemExit
         )

@@ -23,7 +23,8 @@ import torch
 import transformers
 
 from .._mesh.loops import not_the_final_model
-from .._native.saving import SavePlan, WriteKind
+from .._native import declarations as c
+from .._native.saving import SavePlan
 from .._ranks.process_group import world_ranks
 from ._framework_replica import FrameworkReplica, Settings
 from ._resume_marker import ResumeMarker
@@ -153,14 +154,14 @@ class Training(transformers.TrainerCallback):
         if has_script_handled and control.should_training_stop:
             stop_handler.plan = SavePlan()  # the script ends the training by itself
         plan = stop_handler.plan
-        if plan.write == WriteKind.LAST:  # a signal or a stop ends the training
+        if plan.write == c.Write.LAST_WRITE:  # a signal or a stop ends the training
             self._activate_marker()
         if not stop_handler.is_urgent:
             control.should_save |= bool(plan.write)
             self._average_if_needed()
         # Set it again, because an average that moves the step makes the Trainer decide anew.
         control.should_save |= bool(plan.write)
-        if plan.write == WriteKind.LAST:  # an evaluation may take too long, and may veto the save
+        if plan.write == c.Write.LAST_WRITE:  # an evaluation may take too long, or veto the save
             control.should_evaluate = False
 
     def on_save(self, *unused: object, **unused_too: object) -> None:

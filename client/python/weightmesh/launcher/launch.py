@@ -14,7 +14,7 @@ This module has the order of the steps, and the modules that it imports implemen
 - `has_begun`: the training has started somewhere. `has_trained`: this machine has taken part.
 - `awaited_failure` describes another machine that has failed before the start, and may return.
 - "is_over": a trainer has finished, and no replica trains. "is_stopped": by `weightmesh stop`.
-- "opener_is_lost": the first machine has not finished, and does not answer.
+- "first_node_is_lost": the first machine has not finished, and does not answer.
 
 The exit code JOB_IS_OVER tells a supervisor not to start the command again.
 """
@@ -184,7 +184,7 @@ class Launch:
             member.join_files.kept.unlink(missing_ok=True)
         # If the first machine has missed the job's end, its restart must not begin a new job. But a
         # job that an operator or a scheduler has stopped is meant to be resumed.
-        first_missed_end = not has_finished if request.is_first else job.flag("opener_is_lost")
+        first_missed_end = not has_finished if request.is_first else job.flag("first_node_is_lost")
         # An operator has stopped the job, or a signal to one machine has ended it on all.
         was_steered = job.flag("is_stopped") or (monitor is not None and monitor.was_steered)
         was_preempted = self._reporter is not None and self._reporter.was_preempted

@@ -86,7 +86,7 @@ class Member:
 
         # Probe those members with a certificate derived from the token, and choose our address.
         ctl = Ctl(self._programs.ctl, self.folder / "tls", self.token)
-        handshakes = Handshakes(ctl.user_certificate)
+        handshakes = Handshakes(self._programs.ctl, ctl.user_certificate)
         rendezvous = Rendezvous(members, handshakes, request.join_seconds) if members else None
         replicas = rendezvous.replicas if rendezvous else request.replicas or request.local
         hosts = ports.choose_hosts(request, rendezvous.own_host if rendezvous else None)

@@ -18,7 +18,7 @@ import subprocess
 import sys
 import threading
 
-from .._mesh.mesh import _meshes
+from .._mesh.replicas import leave_daemon
 
 # The protocol between this process and launcher/for_kernel.py.
 # Carries the argument of launch(). It may have the job's secret, and command lines are public.
@@ -116,10 +116,8 @@ class Job:
             if value is not None:
                 os.environ[name] = value
         with contextlib.closing(self._pipe):  # last, because it cuts the daemon's drain short
-            # `_meshes` has this process's live meshes. Each key includes the daemon's socket.
-            for key, mesh in list(_meshes.items()):
-                if self._socket and self._socket in key:
-                    mesh.leave()
+            if self._socket:
+                leave_daemon(self._socket)
             self._send(request)
             self._process.wait()
 

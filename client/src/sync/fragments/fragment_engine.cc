@@ -1,14 +1,4 @@
-// The trainer's side of a run that syncs one fragment of the model per round.
-//
-// Background: with `fragments`, the model is split into equal parts, and each sync *round* carries
-// one of them while the training continues, as in streaming DiLoCo. A replica *publishes* its
-// fragment in shared memory, the daemon fetches the peers' copies, and an *outer step* then moves
-// the weights to their average and, by momentum, a little beyond.
-//
-// The *outer buffer* is the outer optimizer's only state, one value per weight. It trails the
-// replicas' average, and the gap between the two acts as momentum.
-//
-// Publish begins a round, and Apply ends it. The Streamer does the arithmetic, and this file makes
+// Publish begins a round, and Mix ends it. The Streamer does the arithmetic, and this file makes
 // two decisions:
 // - Whether the fragment may be published. Its *move* is its distance from the outer buffer. If
 //   that is NaN or implausibly large, all weights first return to the outer buffer.
@@ -21,7 +11,7 @@
 // written. Reset, Shift and TakeStaged keep the outer buffer and the samples consistent when
 // something other than training changes the weights.
 //
-// Other members: `in_flight_` is the fragment between Publish and Apply, and `move_` its move.
+// Other members: `in_flight_` is the fragment between Publish and Mix, and `move_` its move.
 // `histories_` has, for each fragment, its parts, the step of its last publish, and the steps
 // between the last two (`stride`). `outer_options_` holds the outer optimizer's settings, and
 // `outer_steps_` the chosen outer step of each tensor. `ended_` is the fragment whose round has
@@ -47,9 +37,9 @@ constexpr uint32_t kReplacingFragmentsMin = 6;
 }  // namespace
 
 // Describes the model for the Streamer, and gives each fragment an empty History.
-FragmentStream::FragmentStream(const AttachPlan& plan, const ArenaLayout& arena,
+FragmentEngine::FragmentEngine(const AttachPlan& plan, const ArenaLayout& arena,
                                const FlatWeights* flat)
-    : flat_(flat), peers_(plan.request.peers) {
+    : flat_(flat), peers_(plan.request.peers), has_fragments_(plan.request.fragments != 0) {
   model_.tensor_parameters = plan.tensor_parameters;
   for (const attach::Tensor& tensor : plan.request.tensors) {
     model_.is_statistic.push_back(tensor.kind == attach::TensorKind::kStatistic);
@@ -75,7 +65,7 @@ FragmentStream::FragmentStream(const AttachPlan& plan, const ArenaLayout& arena,
 }
 
 // Takes the outer optimizer's settings for the next rounds.
-Status FragmentStream::Set(const weightmesh_streaming& settings) {
+Status FragmentEngine::Set(const weightmesh_streaming& settings) {
   OuterOptions options;
   if (Status status = ReadOuterOptions(settings, &options); !status.ok()) return status;
   if (settings.peers > peers_) {
@@ -92,7 +82,7 @@ Status FragmentStream::Set(const weightmesh_streaming& settings) {
 
 // Something other than training has changed the weights. The outer buffer becomes the weights,
 // which ends the momentum, and the round in flight is dropped.
-Status FragmentStream::Reset(const Weights& weights) {
+Status FragmentEngine::Reset(const Weights& weights) {
   in_flight_.reset();
   flat_->Touch(flat_->all(), /*writes=*/false);
   Status status = streamer_->Restart(weights);
@@ -100,9 +90,16 @@ Status FragmentStream::Reset(const Weights& weights) {
   return status;
 }
 
+// The outer buffer moves as far as the weights, which keeps its momentum.
+Status FragmentEngine::Average(const Weights& /*weights*/, const Barrier& barrier,
+                               Anomaly* /*anomaly*/) {
+  if (!has_fragments_) return barrier.average_in_windows(nullptr);
+  return barrier.average_in_windows(std::bind_front(&FragmentEngine::Shift, this));
+}
+
 // An exact average of all replicas has changed some weights from `before` to `after`. This moves
 // the outer buffer and the samples by as much, so that the momentum is kept.
-void FragmentStream::Shift(uint64_t first, std::span<const float> before,
+void FragmentEngine::Shift(uint64_t first, std::span<const float> before,
                            std::span<const float> after) {
   // Keeps the distance of `value` from the weight. Subtracting first keeps a distance of 0 exactly
   // 0. If the distance was not finite, `value` becomes the new weight.
@@ -124,12 +121,12 @@ void FragmentStream::Shift(uint64_t first, std::span<const float> before,
 }
 
 // The weights equal the outer buffer, so its samples are the starting point of all fragments.
-void FragmentStream::SampleOuterBuffer() {
+void FragmentEngine::SampleOuterBuffer() {
   for (History& history : histories_) SampleOuterBuffer(history, &history.after_round);
 }
 
 // Samples the outer buffer within one fragment.
-void FragmentStream::SampleOuterBuffer(const History& history, std::vector<float>* samples) const {
+void FragmentEngine::SampleOuterBuffer(const History& history, std::vector<float>* samples) const {
   samples->resize(history.after_round.size());
   for (const StreamPart& part : history.parts) {
     CopySamples(streamer_->outer_buffer() + part.first, part.parameters,
@@ -137,9 +134,14 @@ void FragmentStream::SampleOuterBuffer(const History& history, std::vector<float
   }
 }
 
+Status FragmentEngine::FetchModel(const JoinAttempt& attempt) {
+  const Status status = attempt.fetch_state(/*is_brief=*/false);
+  return status.ok() ? attempt.fetch_weights(stage(), /*is_optional=*/false) : status;
+}
+
 // A replica that joins receives the run's model into the outer buffer, which stage() lends it for
 // that. This makes it the weights.
-Status FragmentStream::TakeStaged(const Weights& weights) {
+Status FragmentEngine::TakeStaged(const Weights& weights) {
   flat_->Touch(flat_->all(), /*writes=*/true);
   const Status status = streamer_->Restore(weights);
   return status.ok() ? Reset(weights) : status;
@@ -149,7 +151,7 @@ Status FragmentStream::TakeStaged(const Weights& weights) {
 // has moved from the outer buffer. If the move is unusable, all weights return to the outer buffer,
 // because a bad batch spoils all of them, and the fragment is written again. `key` names the
 // replica and the round. `step` is empty if no training has preceded the round.
-Status FragmentStream::Publish(const SealKey& key, std::optional<uint64_t> step,
+Status FragmentEngine::Publish(const SealKey& key, std::optional<uint64_t> step,
                                const Weights& weights, std::byte* slot, Anomaly* anomaly) {
   const auto fragment = static_cast<uint32_t>(key.round % model_.fragments);
   in_flight_ = fragment;
@@ -187,7 +189,7 @@ Status FragmentStream::Publish(const SealKey& key, std::optional<uint64_t> step,
 // Estimates from samples whether at least half of the fragment's squared move comes from weights
 // that the script has pruned to 0 or clamped. No bad batch does that, so such a move is let
 // through.
-Status FragmentStream::DetectClipping(uint32_t fragment, const Weights& weights, bool* is_clipped) {
+Status FragmentEngine::DetectClipping(uint32_t fragment, const Weights& weights, bool* is_clipped) {
   const std::vector<StreamPart> parts = PartsOf(model_, fragment);
   std::vector<float> published(CountSamples(parts));
   if (Status status = streamer_->Sample(weights, published.data()); !status.ok()) return status;
@@ -205,7 +207,7 @@ Status FragmentStream::DetectClipping(uint32_t fragment, const Weights& weights,
 }
 
 // Samples the trainer's weights in the fragment that was published last.
-Status FragmentStream::Sample(const Weights& weights, const History& history,
+Status FragmentEngine::Sample(const Weights& weights, const History& history,
                               std::vector<float>* samples) {
   samples->resize(history.after_round.size());
   return samples->empty() ? Status{} : streamer_->Sample(weights, samples->data());
@@ -213,7 +215,7 @@ Status FragmentStream::Sample(const Weights& weights, const History& history,
 
 // Chooses the outer step for each part of the fragment, from its samples at three times: after its
 // previous round, when it was published, and now.
-void FragmentStream::ChooseSteps(const History& history, bool has_outer_step,
+void FragmentEngine::ChooseSteps(const History& history, bool has_outer_step,
                                  const Weights& weights) {
   OuterOptions options = outer_options_;
   // Without `has_begun`, the rule chooses plain averaging.
@@ -243,13 +245,21 @@ void FragmentStream::ChooseSteps(const History& history, bool has_outer_step,
   }
 }
 
-// Ends the round in flight: averages the peers' fragments (`deliveries`) into the weights with the
-// mixing weight `alpha`, and takes the outer step. Without `has_outer_step` it only averages.
-// `results` gets the outcome of each delivery, and `reach` counts the values that were too far from
-// this replica's for the formats mod4 and mod8 to decode.
-Status FragmentStream::Apply(std::span<const Delivery> deliveries, float alpha, bool has_outer_step,
-                             const Weights& weights, std::span<SegmentMix> results,
-                             ReachCount* reach) {
+Status FragmentEngine::Mix(const ArrivedRound& round, const Weights& weights,
+                           weightmesh_round* result) {
+  // Without training, applying the round would only end the fragment's momentum.
+  if (round.purpose == RoundPurpose::kBarrier) in_flight_.reset();
+  ReachCount reach;
+  if (Status status = Apply(round, weights, &reach); !status.ok()) return status;
+  if (round.purpose == RoundPurpose::kTraining) result->warning = rule_.TakeWarning();
+  result->out_of_reach = static_cast<double>(reach.out_of_reach) /
+                         static_cast<double>(std::max<uint64_t>(reach.parameters, 1));
+  return {};
+}
+
+// Averages the fragments of all peers into the weights at once, and takes the outer step. `reach`
+// counts the values that were too far from this replica's for the formats mod4 and mod8 to decode.
+Status FragmentEngine::Apply(const ArrivedRound& round, const Weights& weights, ReachCount* reach) {
   ended_ = nullptr;
   // The round was dropped, because the weights have been overwritten since its publish.
   if (!in_flight_.has_value()) return {};
@@ -258,9 +268,15 @@ Status FragmentStream::Apply(std::span<const Delivery> deliveries, float alpha, 
   in_flight_.reset();
   Status status = Sample(weights, history, &at_round_end_);
   if (!status.ok()) return status;
+  // A replica on a slow link (`halvings` above 0) mixes only a share of its segments in each round.
+  // An outer step would drive the others away.
+  const bool has_outer_step =
+      round.purpose == RoundPurpose::kTraining &&
+      round.deliveries[round.deliveries.size() - round.segments].halvings.own == 0 &&
+      std::ranges::any_of(round.deliveries, &Delivery::snapshot);
   ChooseSteps(history, has_outer_step, weights);
   // The rule warns the user if this replica or a peer is distant, and so adds little to the run.
-  for (const Delivery& delivery : deliveries) {
+  for (const Delivery& delivery : round.deliveries) {
     const uint32_t halvings = std::max(delivery.halvings.own, delivery.halvings.source);
     rule_.NoteShare(std::min(halvings, kHalvingsMax), outer_options_);
   }
@@ -268,7 +284,8 @@ Status FragmentStream::Apply(std::span<const Delivery> deliveries, float alpha, 
   ended_ = &history;
   before_training_ = history.after_round;
   SampleOuterBuffer(history, &outer_before_);
-  status = streamer_->Apply(deliveries, alpha, outer_steps_, weights, results, reach);
+  status =
+      streamer_->Apply(round.deliveries, round.alpha, outer_steps_, weights, round.mixes, reach);
   SampleOuterBuffer(history, &outer_after_);
   return status.ok() ? Sample(weights, history, &history.after_round) : status;
 }
@@ -279,7 +296,7 @@ Status FragmentStream::Apply(std::span<const Delivery> deliveries, float alpha, 
 // follows from the outer buffer:
 //
 //   outer_after = outer_before + rate · (average - outer_before)
-void FragmentStream::ShowTurn(const Weights& weights, SameDataWatch* watch) const {
+void FragmentEngine::ShowTurn(const Weights& weights, SameDataWatch* watch) const {
   if (ended_ == nullptr) return;
   std::vector<float> pulls(outer_after_.size());
   for (size_t k = 0; k < ended_->parts.size(); ++k) {

@@ -1,7 +1,7 @@
-// FragmentStream: the trainer's side of a run that syncs one fragment of the model per round. It
+// FragmentEngine: the trainer's side of a run that syncs one fragment of the model per round. It
 // tracks the fragment in flight, chooses each tensor's outer step, and keeps NaN and implausible
-// jumps from being published. A Streamer does the arithmetic. It runs on the trainer's thread, and
-// survives a reconnection to the daemon.
+// jumps from being published. A Streamer does the arithmetic. It also serves the wires mod4 and
+// mod8 without fragments, because those need the outer buffer, too.
 //
 // Background: with `fragments`, the model is split into equal parts, and each sync *round* carries
 // one of them while the training continues, as in streaming DiLoCo. A replica *publishes* its
@@ -19,57 +19,40 @@
 #include <span>
 #include <vector>
 
-#include "client/include/weightmesh/weightmesh.h"
-#include "client/src/guards/jump_guard.h"
-#include "client/src/guards/same_data_watch.h"
-#include "client/src/model/attach_plan.h"
 #include "client/src/model/flat_weights.h"
+#include "client/src/sync/engine.h"
 #include "client/src/sync/outer/outer_rule.h"
 #include "client/src/weights/streamer.h"
 
 namespace weightmesh::client {
 
-class FragmentStream {
+class FragmentEngine final : public Engine {
  public:
   // `flat` must outlive this.
-  FragmentStream(const AttachPlan& plan, const ArenaLayout& arena, const FlatWeights* flat);
+  FragmentEngine(const AttachPlan& plan, const ArenaLayout& arena, const FlatWeights* flat);
 
-  // Call it once, before all others. `processor` must outlive this.
-  Status Prepare(Processor* processor) { return processor->MakeStreamer(&model_, &streamer_); }
-
-  // Takes the outer optimizer's settings for the next rounds. INVALID names a value that is out of
-  // range.
-  Status Set(const weightmesh_streaming& settings);
-  // From how many peers the next rounds should fetch; 0: as many as the options allow.
-  uint64_t peers_max() const { return peers_max_; }
-
-  // Call it when something other than training has changed the weights. The outer buffer becomes
-  // the weights, and the round in flight will leave them alone.
-  Status Reset(const Weights& weights);
-  // An exact average of all replicas has changed the weights from index `first` on. This moves the
-  // outer buffer by as much, which keeps the momentum.
-  void Shift(uint64_t first, std::span<const float> before, std::span<const float> after);
-  // The round in flight will leave the weights and the outer buffer alone.
-  void DropRound() { in_flight_.reset(); }
-  // Lends the outer buffer as room for a whole model, as for a joiner's first copy. TakeStaged then
-  // makes that the weights, or Reset discards it.
-  std::span<float> stage() { return {streamer_->outer_buffer(), flat_->size()}; }
-  Status TakeStaged(const Weights& weights);
-
-  // Writes the fragment of the round key.round into `slot`. If it is not finite or has jumped, all
-  // weights first go back to the outer buffer, and `*anomaly` says why. `step` is the trainer's
-  // step, or else the round's number. It is empty for a round without training before it.
+  Status Prepare(Processor* processor) override {
+    return processor->MakeStreamer(&model_, &streamer_);
+  }
+  // The outer buffer is lent as room for a whole model. TakeStaged or Reset makes it valid again.
+  std::span<float> stage() override { return {streamer_->outer_buffer(), flat_->size()}; }
+  Status TakeStaged(const Weights& weights) override;
+  Status Start(const Weights& weights, const PlaceInRun&) override { return Reset(weights); }
+  Status FetchModel(const JoinAttempt& attempt) override;
+  Status TakeModel(const Weights& weights, std::span<const Delivery>) override {
+    return TakeStaged(weights);
+  }
+  Status Set(const weightmesh_streaming& settings) override;
   Status Publish(const SealKey& key, std::optional<uint64_t> step, const Weights& weights,
-                 std::byte* slot, Anomaly* anomaly);
-  // Ends that round: averages the peers' `deliveries` into the weights, and takes the outer step
-  // (see Streamer::Apply). `has_outer_step` is false if nothing has arrived, and during an exact
-  // average.
-  Status Apply(std::span<const Delivery> deliveries, float alpha, bool has_outer_step,
-               const Weights& weights, std::span<SegmentMix> results, ReachCount* reach);
-  // Passes samples of the round that has just ended to the detector of identical batches.
-  void ShowTurn(const Weights& weights, SameDataWatch* watch) const;
-  // Returns a warning about the outer step for the user, or null. It is valid until the next call.
-  const char* TakeWarning() { return rule_.TakeWarning(); }
+                 std::byte* slot, Anomaly* anomaly) override;
+  uint64_t peers_max() const override { return peers_max_; }
+  Status Mix(const ArrivedRound& round, const Weights& weights, weightmesh_round* result) override;
+  void ShowTurn(const Weights& weights, SameDataWatch* watch) const override;
+  Status Average(const Weights& weights, const Barrier& barrier, Anomaly* anomaly) override;
+  Status EndAverage(const Weights& weights) override {
+    return has_fragments_ ? Status{} : Reset(weights);
+  }
+  Status Reset(const Weights& weights) override;
 
  private:
   // What the earlier rounds of one fragment have shown.
@@ -82,6 +65,8 @@ class FragmentStream {
     std::vector<float> after_round;  // samples of the weights as its last round has left them
   };
 
+  Status Apply(const ArrivedRound& round, const Weights& weights, ReachCount* reach);
+  void Shift(uint64_t first, std::span<const float> before, std::span<const float> after);
   // Renews History::after_round of all fragments. Call it when the weights equal the outer buffer.
   void SampleOuterBuffer();
   void SampleOuterBuffer(const History& history, std::vector<float>* samples) const;
@@ -95,6 +80,7 @@ class FragmentStream {
 
   const FlatWeights* const flat_;
   const uint32_t peers_;
+  const bool has_fragments_;  // otherwise the model is one fragment, without an outer step
   FragmentedModel model_;
   std::unique_ptr<Streamer> streamer_;
   OuterOptions outer_options_;

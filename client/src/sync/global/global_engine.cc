@@ -1,21 +1,10 @@
-// The blocking calls of a replica that syncs with local_steps="auto": the sync after a training
-// step (Step), fetching the model at a join (FetchWhile), and an exact average of all replicas,
-// which is called a *consensus* (RunConsensus).
-//
-// Background: with local_steps="auto", every replica keeps a copy of one *global model*, which is
-// split into *segments*. A replica sends its *update* of a segment (its own weights minus the
-// global model) to the replica that *owns* the segment. The owner averages the updates into an
-// *outer step*, which all replicas add to their copies.
+// The calls that block are the sync after a training step (Step), fetching the model at a join
+// (FetchWhile), and an exact average of all replicas, which is called a *consensus* (Average).
 //
 // x is the trainer's own weights, and g is its copy of the global model. The Updater moves changes
 // between the two, and the GlobalWorker's threads move them over the network. One lock guards their
 // shared state. Each call here sleeps until those threads have made progress, or a time limit has
 // passed.
-//
-// Call order: Prepare comes first. A replica that starts the run then calls Found and Open. A
-// *joiner*, which enters a run that already trains, calls Open, FetchQuantized, Fetch and
-// TakeGlobal. ChooseRegime and Step follow each training step. A consensus is PauseUpdates and then
-// RunConsensus. Close ends a connection to the daemon, and Open may then be called again.
 //
 // `model_` is g, and `plan_` holds the trainer's options. `worker_` exists only from Open to Close.
 // `budget_` limits the share of the training time that Step may spend on encoding and waiting. A
@@ -59,13 +48,40 @@ global::Layout LayOutGlobalModel(const AttachPlan& plan) {
   return {shapes, plan.request.replicas_min};
 }
 
+std::string DescribeProblem(global::SyncProblem problem) {
+  switch (problem) {
+    case global::SyncProblem::kNoSteps:
+      return "this replica's weights have stopped following the run: nothing of the others' "
+             "training has arrived for a long time, so it trains by itself. Look at its link with "
+             "weightmeshctl links, and at whether the other trainers hang";
+    case global::SyncProblem::kDropped:
+      return "this replica adds nothing to the model: its link is so much slower than the others' "
+             "that its updates come over " +
+             std::to_string(global::kStepsRemembered) +
+             " exchanges late. They would not lower the loss, and are dropped. Give it a faster "
+             "link, "
+             "or take it out of the job";
+    case global::SyncProblem::kUndone:
+      return "this replica's weights have stopped following the run: the script or its optimizer "
+             "overwrites what the mesh changes, so it learns nothing from the others. Change the "
+             "weights in place, or give Mesh the optimizer's copies as master_weights";
+    case global::SyncProblem::kQuantized:
+      return "the run goes on from weights that were rounded to 8 bits, because all replicas with "
+             "the exact ones have gone before this one had them. If that matters, as in "
+             "fine-tuning, resume from one of their checkpoints";
+    case global::SyncProblem::kNone:
+      break;
+  }
+  return "";
+}
+
 }  // namespace
 
-GlobalStream::GlobalStream(const AttachPlan* plan, const FlatWeights* flat)
+GlobalEngine::GlobalEngine(const AttachPlan* plan, const FlatWeights* flat)
     : plan_(*plan), flat_(*flat), layout_(LayOutGlobalModel(*plan)) {}
 
 // Creates the Updater, and the Coder that does its arithmetic on the trainer's device.
-Status GlobalStream::Prepare(Processor* processor) {
+Status GlobalEngine::Prepare(Processor* processor) {
   if (Status status = processor->MakeCoder(model_.values(), &coder_); !status.ok()) return status;
   const auto touch = [this](uint64_t first, uint64_t count, bool writes) {
     flat_.Touch({first, count}, writes);
@@ -76,7 +92,8 @@ Status GlobalStream::Prepare(Processor* processor) {
 
 // If the user has given an outer rate or momentum, this converts them into the form that owners
 // use.
-Status GlobalStream::Set(weightmesh_streaming settings) {
+Status GlobalEngine::Set(const weightmesh_streaming& given) {
+  weightmesh_streaming settings = given;
   // `chosen` has a bit for each setting that is left to the library. Only these two apply here.
   settings.chosen &= WEIGHTMESH_CHOOSE_RATE | WEIGHTMESH_CHOOSE_MOMENTUM;
   OuterOptions options;
@@ -95,30 +112,30 @@ Status GlobalStream::Set(weightmesh_streaming settings) {
 }
 
 // Lends g as a buffer for a whole model. Its values are about to be overwritten.
-std::span<float> GlobalStream::stage() {
+std::span<float> GlobalEngine::stage() {
   model_.Forget();
   return model_.values();
 }
 
-// Founds (starts) a new global model from x. It also notes what is known so far about the *regime*,
+// Starts a new global model from x. It also notes what is known so far about the *regime*,
 // which is whether the run is pretraining or fine-tuning. Of several proposals the user's wins over
 // one that is detected or read from a checkpoint.
-Status GlobalStream::Found(const Weights& weights, uint64_t step) {
-  if (Status status = updater_->Found(weights, step); !status.ok()) return status;
+Status GlobalEngine::Start(const Weights& weights, const PlaceInRun& place) {
+  if (Status status = updater_->Found(weights, place.step); !status.ok()) return status;
   if (plan_.regime == WEIGHTMESH_PRETRAINING)
     model_.ProposeRegime(global::Regime::kGivenPretraining);
   if (plan_.regime == WEIGHTMESH_FINE_TUNING)
     model_.ProposeRegime(global::Regime::kGivenFineTuning);
   // Without the user's choice (0), weights that look randomly initialized at step 0 suggest
-  // pretraining. ChooseRegime acts on that, unless the script overwrites them first (NoteSet).
+  // pretraining. ChooseRegime acts on that, unless the script overwrites them first (Reset).
   has_fresh_weights_ =
-      plan_.regime == 0 && step == 0 && global::AreWeightsFresh(layout_, model_.values());
-  return {};
+      plan_.regime == 0 && place.step == 0 && global::AreWeightsFresh(layout_, model_.values());
+  return Open(place, /*joins=*/false);
 }
 
 // Settles the regime at the first step, because until then the script may load pretrained weights.
 // `resumed` is the regime in the checkpoint, or 0.
-void GlobalStream::ChooseRegime(uint64_t resumed) {
+void GlobalEngine::ChooseRegime(uint64_t resumed) {
   // Open sets the flag only on a replica that starts the run. A joiner learns the regime from g.
   if (!std::exchange(chooses_regime_, false)) return;
   const auto lock = worker_->Lock();
@@ -128,16 +145,21 @@ void GlobalStream::ChooseRegime(uint64_t resumed) {
 }
 
 // Starts the background threads for one connection to the daemon.
-Status GlobalStream::Open(GlobalWorker::Options options) {
+Status GlobalEngine::Open(const PlaceInRun& place, bool joins) {
   Close();
-  chooses_regime_ = !options.joins;
-  if (options.joins) model_.BeginJoin();
-  options.socket_path = plan_.socket_path;
-  options.reducers = plan_.mix_threads > 1 ? plan_.mix_threads : Reducers::CountFor(layout_);
-  options.rate_max = plan_.bytes_a_second_max;
-  options.on_reduced = [this](const global::Reduction& reduction) {
-    same_batch_detector_.See(reduction);
-  };
+  chooses_regime_ = !joins;
+  if (joins) model_.BeginJoin();
+  GlobalWorker::Options options = {
+      .socket_path = plan_.socket_path,
+      .replica_high = place.replica_high,
+      .replica_low = place.replica_low,
+      .lineage = place.lineage,
+      .step = place.step,
+      .replicas = place.other_replicas + 1,
+      .joins = joins,
+      .reducers = plan_.mix_threads > 1 ? plan_.mix_threads : Reducers::CountFor(layout_),
+      .rate_max = plan_.bytes_a_second_max,
+      .on_reduced = [this](const global::Reduction& done) { same_batch_detector_.See(done); }};
   worker_ = std::make_unique<GlobalWorker>(&model_, std::move(options));
   worker_->protocol().context().trainer.fixed_momentum = fixed_momentum_;
   answered_at_timeout_.reset();
@@ -147,7 +169,7 @@ Status GlobalStream::Open(GlobalWorker::Options options) {
 
 // Sleeps until the background threads have made progress, or for a short time. Returns false if the
 // caller should stop waiting: `end` has come, the daemon is gone, or the trainer wants it.
-bool GlobalStream::Await(std::unique_lock<std::mutex>& lock, Clock::time_point end,
+bool GlobalEngine::Await(std::unique_lock<std::mutex>& lock, Clock::time_point end,
                          const EndsWait& ends_wait) {
   if (Clock::now() >= end || !worker_->status().ok()) return false;
   // TimerSlowdown is 1, and rises up to 6 while the daemon is overloaded.
@@ -160,7 +182,7 @@ bool GlobalStream::Await(std::unique_lock<std::mutex>& lock, Clock::time_point e
 }
 
 // Returns a function that runs its argument with the lock released.
-global::Unlocked GlobalStream::Unlocking(std::unique_lock<std::mutex>& lock) {
+global::Unlocked GlobalEngine::Unlocking(std::unique_lock<std::mutex>& lock) {
   return [this, &lock](const std::function<void()>& work) {
     lock.unlock();
     work();
@@ -169,7 +191,7 @@ global::Unlocked GlobalStream::Unlocking(std::unique_lock<std::mutex>& lock) {
 }
 
 // Applies the outer steps that have arrived to x, and submits the updates that are due.
-Status GlobalStream::Advance(std::unique_lock<std::mutex>& lock, const Weights& weights,
+Status GlobalEngine::Advance(std::unique_lock<std::mutex>& lock, const Weights& weights,
                              global::Progress* progress) {
   Status status = updater_->Advance(worker_->protocol(), weights, progress, Unlocking(lock));
   if (std::exchange(progress->has_news, false)) worker_->Wake();
@@ -177,35 +199,37 @@ Status GlobalStream::Advance(std::unique_lock<std::mutex>& lock, const Weights& 
 }
 
 // Waits a moment until the others have received everything that this replica has sent.
-void GlobalStream::Flush() {
+void GlobalEngine::Flush() {
   if (worker_ == nullptr) return;
   auto lock = worker_->Lock();
   const Clock::time_point end = Clock::now() + kFlushTime;
   while (!worker_->protocol().HasSentAll() && Await(lock, end, [] { return false; })) continue;
 }
 
-// Waits for a joiner's 8-bit copy of the model, which also measures its link. `is_brief` then says
-// that the link is too slow to wait for the exact model and the optimizer's whole state. The joiner
-// then begins to train from the 8-bit copy.
-Status GlobalStream::FetchQuantized(WaitLimit* limit, ProgressCaller* progress, bool* is_brief) {
-  const auto waits = [is_brief](const global::JoinProgress& join_progress) {
-    *is_brief = join_progress.is_brief();
-    return join_progress.stage() == global::JoinProgress::Stage::kQuantized;
+// An 8-bit copy of the model comes first, because it measures the joiner's link. If that is too
+// slow to wait for the exact model and the optimizer's whole state, the join is *brief*, and the
+// joiner begins to train from the 8-bit copy.
+Status GlobalEngine::FetchModel(const JoinAttempt& attempt) {
+  bool is_brief = false;
+  const auto lacks_8_bits = [&is_brief](const global::JoinProgress& progress) {
+    is_brief = progress.is_brief();
+    return progress.stage() == global::JoinProgress::Stage::kQuantized;
   };
-  return FetchWhile(waits, limit, progress);
-}
-
-// Waits until the joiner has all segments that it needs to train.
-Status GlobalStream::Fetch(WaitLimit* limit, ProgressCaller* progress) {
-  return FetchWhile(
-      [](const global::JoinProgress& join_progress) { return join_progress.Awaited() != 0; }, limit,
-      progress);
+  const auto lacks_segments = [](const global::JoinProgress& progress) {
+    return progress.Awaited() != 0;
+  };
+  Status status = Open(attempt.place, /*joins=*/true);
+  if (status.ok()) status = FetchWhile(lacks_8_bits, attempt);
+  if (status.ok()) status = attempt.fetch_state(is_brief);
+  return status.ok() ? FetchWhile(lacks_segments, attempt) : status;
 }
 
 // Waits for as long as `waits` is true, and reports how many segments have arrived. Each new one
 // extends the time limit.
-Status GlobalStream::FetchWhile(const std::function<bool(const global::JoinProgress&)>& waits,
-                                WaitLimit* limit, ProgressCaller* progress) {
+Status GlobalEngine::FetchWhile(const std::function<bool(const global::JoinProgress&)>& waits,
+                                const JoinAttempt& attempt) {
+  WaitLimit* const limit = attempt.limit;
+  ProgressCaller* const progress = attempt.progress;
   auto lock = worker_->Lock();
   const global::JoinProgress& join_progress = worker_->protocol().join_progress();
   uint32_t fetched = 0;
@@ -227,15 +251,34 @@ Status GlobalStream::FetchWhile(const std::function<bool(const global::JoinProgr
 }
 
 // Sets x = g.
-Status GlobalStream::TakeGlobal(const Weights& weights, uint64_t step) {
+Status GlobalEngine::TakeModel(const Weights& weights, std::span<const Delivery> /*newest*/) {
   auto lock = worker_->Lock();
-  return updater_->TakeGlobal(weights, step, Unlocking(lock));
+  return updater_->TakeGlobal(weights, /*step=*/UINT64_MAX, Unlocking(lock));
+}
+
+// The round is empty, and tells the daemon only an estimate of the distance between the replicas.
+Status GlobalEngine::Mix(const ArrivedRound& round, const Weights& /*weights*/,
+                         weightmesh_round* /*result*/) {
+  for (size_t peer = 0; peer < round.mixes.size(); ++peer) {
+    if (round.deliveries[peer].snapshot != nullptr)
+      round.mixes[peer].difference_squared = 2 * updater_->Distance() / plan_.request.fragments;
+  }
+  return {};
+}
+
+Status GlobalEngine::Step(const Weights& weights, const TrainingStep& step, StepFindings* found,
+                          weightmesh_round* result) {
+  ChooseRegime(step.terms.regime);
+  global::Progress progress;
+  const Status status = Sync(weights, step, &progress, result);
+  *found = {progress.anomaly, DescribeProblem(progress.problem), TakeSameBatches()};
+  return status;
 }
 
 // Tells the schedule, the budget and the rate limiter of a training step that has just ended.
 // `measured_seconds` have passed since the last Step, of which the trainer has spent
 // `waited_seconds` waiting for other replicas.
-void GlobalStream::BeginStep(const Weights& weights, global::StepInputs inputs,
+void GlobalEngine::BeginStep(const Weights& weights, global::StepInputs inputs,
                              double measured_seconds, double waited_seconds) {
   const GlobalWorker::Traffic& traffic = worker_->traffic();
   inputs.link_rate = traffic.recent_seconds > 0 ? traffic.recent_bytes / traffic.recent_seconds : 0;
@@ -260,24 +303,25 @@ void GlobalStream::BeginStep(const Weights& weights, global::StepInputs inputs,
 // - It must wait if the run would otherwise end with too few syncs (IsOverdue).
 // - It may wait for a late outer step (IsLate), but only within its time budget.
 // - It never waits if it is joining, or is left out of the syncs for its slow link.
-// `is_behind` says whether another replica is further in the training. `found` gets the work that
-// was done and any problem to warn of, and the time of the waits is added to `result`.
-Status GlobalStream::Step(const Weights& weights, global::StepInputs inputs,
-                          const std::function<bool()>& is_behind, const EndsWait& ends_wait,
-                          global::Progress* found, weightmesh_round* result) {
+// `progress` gets the work that was done and any problem, and `result` the time of the waits.
+Status GlobalEngine::Sync(const Weights& weights, const TrainingStep& step,
+                          global::Progress* progress, weightmesh_round* result) {
   auto lock = worker_->Lock();
   const Clock::time_point begun = Clock::now();
   const global::Context& context = worker_->protocol().context();
   global::Schedule& schedule = updater_->schedule();
+  const global::StepInputs inputs = {.step = step.step,
+                                     .run_steps = step.terms.run_steps,
+                                     .step_seconds = step.terms.step_seconds,
+                                     .is_from_scratch = step.terms.is_from_scratch != 0};
   BeginStep(weights, inputs, Seconds(begun - last_step_end_).count(), result->wait_seconds);
 
-  global::Progress progress;
   double pass_seconds = 0;           // spent in Advance, as opposed to waiting
   std::optional<uint64_t> answered;  // how many own updates have had their outer step
   Clock::time_point answer_deadline;
   for (bool goes_on = true; goes_on;) {
     const Clock::time_point now = Clock::now();
-    if (Status status = Advance(lock, weights, &progress); !status.ok()) return status;
+    if (Status status = Advance(lock, weights, progress); !status.ok()) return status;
     pass_seconds += Seconds(Clock::now() - now).count();
     // The others may in turn be waiting for this replica's next step, so each wait has a timeout,
     // which every answer restarts. After a timeout, neither this call nor a later one waits until
@@ -292,10 +336,10 @@ Status GlobalStream::Step(const Weights& weights, global::StepInputs inputs,
     if (!context.may_update() || context.is_left_out() || has_timed_out) break;
     // A replica that is behind the others, or that they await in a consensus, is never overdue,
     // because waiting would delay it further.
-    if (schedule.IsOverdue(is_behind() || context.is_awaited())) {
-      goes_on = Await(lock, Clock::time_point::max(), ends_wait);
+    if (schedule.IsOverdue(step.is_behind() || context.is_awaited())) {
+      goes_on = Await(lock, Clock::time_point::max(), step.ends_wait);
     } else if (budget_.is_waiting_worthwhile() && schedule.IsLate()) {
-      goes_on = Await(lock, After(begun, budget_.available_seconds()), ends_wait);
+      goes_on = Await(lock, After(begun, budget_.available_seconds()), step.ends_wait);
     } else {
       goes_on = false;
     }
@@ -303,17 +347,16 @@ Status GlobalStream::Step(const Weights& weights, global::StepInputs inputs,
   // The rest accounts for the time of this call.
   worker_->set_bits(schedule.bits());
   // One sync passes over each parameter twice, to encode its update and to apply its outer step.
-  schedule.NoteCost(pass_seconds, progress.parameters / 2);
+  schedule.NoteCost(pass_seconds, progress->parameters / 2);
   last_step_end_ = Clock::now();
   const double sync_seconds = Seconds(last_step_end_ - begun).count();
   budget_.EndSync(sync_seconds);
   result->wait_seconds += sync_seconds - pass_seconds;
-  *found = progress;
   return worker_->status();
 }
 
 // The trainer stops for a consensus, so no owner should wait for its ordinary updates.
-void GlobalStream::PauseUpdates() {
+void GlobalEngine::BeginAverage() {
   const auto lock = worker_->Lock();
   worker_->protocol().PauseUpdates();
   worker_->Wake();
@@ -322,12 +365,12 @@ void GlobalStream::PauseUpdates() {
 // Sends an update of every segment, and waits until all members have the same result, the consensus
 // fails, or time runs out. Each sign of progress extends the time limit. A failure has the code
 // ALONE. `anomaly` says whether x was unusable, as after a NaN, and was replaced by g.
-Status GlobalStream::RunConsensus(const Weights& weights, const ConsensusPlan& plan,
-                                  WaitLimit* limit, const EndsWait& ends_wait, Anomaly* anomaly) {
+Status GlobalEngine::Average(const Weights& weights, const Barrier& barrier, Anomaly* anomaly) {
+  WaitLimit* const limit = barrier.limit;
   using State = global::ConsensusExchange::State;
   auto lock = worker_->Lock();
   global::Protocol& protocol = worker_->protocol();
-  updater_->BeginConsensus(plan.key, plan.members, plan.is_outdated, protocol);
+  updater_->BeginConsensus(barrier.key, barrier.members, barrier.only_receives, protocol);
   worker_->Wake();
   global::Progress progress;
   Status status;
@@ -344,7 +387,7 @@ Status GlobalStream::RunConsensus(const Weights& weights, const ConsensusPlan& p
     if (!status.ok() || !goes_on || protocol.consensus().state() != State::kOpen) break;
     if (messages != messages_seen) limit->NoteProgress();
     messages_seen = messages;
-    goes_on = Await(lock, end(), ends_wait);
+    goes_on = Await(lock, end(), barrier.ends_wait);
   }
   // Advance releases the lock for its arithmetic, and more results may have arrived meanwhile. This
   // last call keeps the lock, so that x has all results when the consensus ends.
@@ -358,14 +401,14 @@ Status GlobalStream::RunConsensus(const Weights& weights, const ConsensusPlan& p
                                        : "it has not ended in time");
 }
 
-std::unique_lock<std::mutex> GlobalStream::LockIfOpen() {
+std::unique_lock<std::mutex> GlobalEngine::LockIfOpen() {
   return worker_ != nullptr ? worker_->Lock() : std::unique_lock<std::mutex>();
 }
 
 // Whether a checkpoint should hold g. It holds x instead if the replica trains alone or has no
 // exact g (see HasCompany). It also does so while x has changes that g must still get: weights that
 // the script has loaded, or training from one side of a network partition.
-bool GlobalStream::IsWorthSaving() {
+bool GlobalEngine::IsWorthSaving() {
   if (worker_ == nullptr || updater_->HasUnsentLoadOrMerge()) return false;
   const auto lock = worker_->Lock();
   return worker_->protocol().HasCompany();
@@ -373,7 +416,7 @@ bool GlobalStream::IsWorthSaving() {
 
 // Whether this replica's checkpoint would be worse than an exact one, because g is an 8-bit copy.
 // If all exact copies are lost, the replica *adopts* the 8-bit one as the run's model.
-bool GlobalStream::IsQuantized() {
+bool GlobalEngine::IsQuantized() {
   // An adopted copy counts as quantized for this long. Replicas that are preempted together end
   // within this time, so their exact checkpoint is kept. One that trains on for longer has become
   // the run.
@@ -387,15 +430,18 @@ bool GlobalStream::IsQuantized() {
 }
 
 // Copies a range of g. The lock is taken for each piece, so that the network threads can go on.
-void GlobalStream::Read(uint64_t first, std::span<float> to) {
+Status GlobalEngine::ReadGlobal(uint64_t first, std::span<float> to, int* is_worth_saving) {
+  if (is_worth_saving != nullptr) *is_worth_saving = IsWorthSaving() ? 1 : 0;
+  if (to.empty()) return {};
   for (const global::Layout::PieceRef place : layout_.PiecesIn(first, to.size())) {
     const auto lock = LockIfOpen();
     model_.Read(place, first, to);
   }
+  return {};
 }
 
 // Fills in the statistics for the trainer.
-void GlobalStream::Describe(weightmesh_totals* totals) {
+void GlobalEngine::Describe(weightmesh_totals* totals) {
   totals->local_steps = std::lround(updater_->schedule().local_steps());
   totals->unsynced_steps = std::lround(updater_->schedule().UnsyncedSteps());
   totals->bits = updater_->schedule().bits();
@@ -414,7 +460,7 @@ void GlobalStream::Describe(weightmesh_totals* totals) {
 }
 
 // Fills in the timings by which `weightmesh status` names the run's bottleneck.
-void GlobalStream::Describe(steering::Effort* effort) {
+void GlobalEngine::DescribeEffort(steering::Effort* effort) {
   const global::Schedule& schedule = updater_->schedule();
   effort->local_steps = schedule.local_steps();
   effort->encoding_steps = schedule.encoding_steps();
@@ -427,19 +473,21 @@ void GlobalStream::Describe(steering::Effort* effort) {
 // smaller edit, such as Lookahead's. That edit is alike on all replicas, and would look like
 // identical batches, so that warning is suppressed for a while. Scripts repeat such edits every 5
 // to 20 steps.
-void GlobalStream::NoteSet(const uint8_t* tensors) {
+Status GlobalEngine::Reset(const Weights& weights) {
   constexpr uint32_t kQuietSteps = 32;
-  updater_->NoteSet(tensors);
+  updater_->NoteSet(weights.replaced);
   has_fresh_weights_ = false;
-  if (tensors == nullptr) return;
-  const bool names_none = std::all_of(tensors, tensors + plan_.request.tensors.size(),
-                                      [](uint8_t is_named) { return is_named == 0; });
+  const bool names_none =
+      weights.replaced != nullptr &&
+      std::ranges::none_of(std::span(weights.replaced, plan_.request.tensors.size()),
+                           std::identity());
   if (names_none) same_batch_quiet_steps_ = kQuietSteps;
+  return {};
 }
 
 // Returns true once if the replicas were found to train on identical batches. It is called after
-// each training step, and so also counts down the steps for which NoteSet suppresses that.
-bool GlobalStream::TakeSameBatches() {
+// each training step, and so also counts down the steps for which Reset suppresses that.
+bool GlobalEngine::TakeSameBatches() {
   if (same_batch_quiet_steps_ > 0) --same_batch_quiet_steps_;
   if (worker_ == nullptr || same_batch_quiet_steps_ > 0) return false;
   const auto lock = worker_->Lock();

@@ -1,4 +1,4 @@
-// GlobalStream: the interface through which a replica syncs under local_steps="auto". It ties
+// GlobalEngine: syncs a replica under local_steps="auto". It ties
 // together the global model, the Updater (which reads and writes the trainer's weights) and the
 // GlobalWorker (the network threads), and adds the clock and the waits that those lack. It runs on
 // the trainer's thread. It is *open* while it has a connection to the daemon, and survives a
@@ -13,16 +13,8 @@
 // - x is the trainer's own weights, and g is this replica's copy of the global model.
 // - A *consensus* is an exact average of all replicas' weights, as from an all-reduce.
 //
-// Call order:
-// 1. Prepare, once.
-// 2. A replica that starts the run calls Found, and then Open. A joiner calls Open, FetchQuantized,
-//    Fetch and TakeGlobal.
-// 3. After each training step: ChooseRegime and Step. For a consensus: PauseUpdates and
-//    RunConsensus.
-// 4. Flush and Close. After a lost connection, it can be opened again.
-//
-// Error codes are written without their prefix WEIGHTMESH_. A WaitLimit is a deadline that progress
-// extends, and a ProgressCaller tells the trainer what it is waiting for.
+// Its rounds are empty, and only keep the replicas in step. Start or FetchModel opens it, and Close
+// ends that. While it is open, each call returns WEIGHTMESH_ALONE if the daemon is gone.
 #pragma once
 
 #include <cstdint>
@@ -32,96 +24,52 @@
 #include <span>
 #include <vector>
 
-#include "client/src/sync/global/optimizer/same_batch_detector.h"
-#include "client/src/link/wait_limit.h"
 #include "client/src/model/flat_weights.h"
+#include "client/src/sync/engine.h"
 #include "client/src/sync/global/global_worker.h"
+#include "client/src/sync/global/optimizer/same_batch_detector.h"
 #include "client/src/sync/global/sync_time_budget.h"
 #include "client/src/sync/global/updater/updater.h"
-#include "proto/effort.h"
 
 namespace weightmesh::client {
 
-class GlobalStream {
+class GlobalEngine final : public Engine {
  public:
-  // Called a few times a second during a wait. True ends the wait.
-  using EndsWait = std::function<bool()>;
-
   // Both must outlive this.
-  GlobalStream(const AttachPlan* plan, const FlatWeights* flat);
-  // Call it once, before all others. `processor` must outlive this.
-  Status Prepare(Processor* processor);
+  GlobalEngine(const AttachPlan* plan, const FlatWeights* flat);
 
-  // Takes the user's outer rate and momentum. INVALID names a value that is out of range.
-  Status Set(weightmesh_streaming settings);
-
-  // These two REQUIRE that it is closed. `stage` lends g as a buffer for the flattened model, and
-  // Found starts a new global model from x.
-  std::span<float> stage();
-  Status Found(const Weights& weights, uint64_t step);
-
-  // Starts the worker for one connection to the daemon. It fills in the rest of `options`.
-  Status Open(GlobalWorker::Options options);
-  void Close() { worker_.reset(); }
-  // Waits a moment until the others have what this replica has sent.
-  void Flush();
-
-  // The rest REQUIRES that it is open. Each returns ALONE if the daemon is gone.
-
-  // For a joiner. The first waits for an 8-bit copy of the model. `is_brief` then says that the
-  // link is too slow to wait for the exact state. The second waits until the replica can train.
-  // They return START_TIMEOUT or INTERRUPTED if the segments do not come.
-  Status FetchQuantized(WaitLimit* limit, ProgressCaller* progress, bool* is_brief);
-  Status Fetch(WaitLimit* limit, ProgressCaller* progress);
-  // Sets x = g.
-  Status TakeGlobal(const Weights& weights, uint64_t step);
-
-  // Decides whether the run is pretraining or fine-tuning. Call it before Step, with the
-  // checkpoint's weightmesh_regime or 0. Only the first call counts, and none on a joiner. It is
-  // not done earlier, because the script may still load pretrained weights until its first step.
-  void ChooseRegime(uint64_t resumed);
-  // Call it after each training step. It applies outer steps, sends updates, and waits for the
-  // network if the schedule asks for that. It adds the waiting time to `result`. `is_behind` says
-  // whether another replica is further in the training.
-  // `found` gets the work done, and any problem to warn of.
-  Status Step(const Weights& weights, global::StepInputs inputs,
-              const std::function<bool()>& is_behind, const EndsWait& ends_wait,
-              global::Progress* found, weightmesh_round* result);
-  // The script has overwritten the tensors whose byte in `tensors` is not 0. Null means all.
-  void NoteSet(const uint8_t* tensors);
-  // The trainer begins a consensus, so no owner should wait for its updates.
-  void PauseUpdates();
-
-  struct ConsensusPlan {
-    uint64_t key = 0;  // not 0; identifies the consensus among its members
-    uint32_t members = 0;
-    bool is_outdated = false;  // this replica is far behind, so it only receives the mean
-  };
-  // Averages the members' weights. Also returns ALONE if a member has left or has another result.
-  // `anomaly` says whether x was unusable, as after a NaN, and was replaced by g.
-  Status RunConsensus(const Weights& weights, const ConsensusPlan& plan, WaitLimit* limit,
-                      const EndsWait& ends_wait, Anomaly* anomaly);
-
-  // These also work while it is closed.
-
-  // Whether a checkpoint should hold g, and not x.
-  bool IsWorthSaving();
-  // Whether g is, or has very recently been, only an 8-bit copy. Its checkpoint must then not
-  // replace an exact one.
-  bool IsQuantized();
-  // Copies a range of the flattened g. Outer steps go on meanwhile. REQUIRES: the range is within
-  // the model.
-  void Read(uint64_t first, std::span<float> to);
-  // These two fill in statistics, for the trainer and for operators.
-  void Describe(weightmesh_totals* totals);
-  void Describe(steering::Effort* effort);
-  // An estimate of the sum of (x - g)².
-  double Distance() const { return updater_->Distance(); }
-  // Returns true once if the replicas were found to train on identical batches.
-  bool TakeSameBatches();
+  Status Prepare(Processor* processor) override;
+  std::span<float> stage() override;
+  Status TakeStaged(const Weights& weights) override { return flat_.Write(weights, 0, stage()); }
+  Status Start(const Weights& weights, const PlaceInRun& place) override;
+  void Flush() override;
+  void Close() override { worker_.reset(); }
+  Status FetchModel(const JoinAttempt& attempt) override;
+  Status TakeModel(const Weights& weights, std::span<const Delivery> newest) override;
+  Status Set(const weightmesh_streaming& given) override;
+  Status Publish(const SealKey&, std::optional<uint64_t>, const Weights&, std::byte*,
+                 Anomaly*) override {
+    return {};
+  }
+  Status Mix(const ArrivedRound& round, const Weights& weights, weightmesh_round* result) override;
+  Status Step(const Weights& weights, const TrainingStep& step, StepFindings* found,
+              weightmesh_round* result) override;
+  void BeginAverage() override;
+  Status Average(const Weights& weights, const Barrier& barrier, Anomaly* anomaly) override;
+  Status Reset(const Weights& weights) override;
+  Status ReadGlobal(uint64_t first, std::span<float> to, int* is_worth_saving) override;
+  bool IsQuantized() override;
+  void Describe(weightmesh_totals* totals) override;
+  void DescribeEffort(steering::Effort* effort) override;
 
  private:
-  // The worker's lock. While the stream is closed there are no threads, and the result holds none.
+  Status Open(const PlaceInRun& place, bool joins);
+  void ChooseRegime(uint64_t resumed);
+  Status Sync(const Weights& weights, const TrainingStep& step, global::Progress* progress,
+              weightmesh_round* result);
+  bool IsWorthSaving();
+  bool TakeSameBatches();
+  // The worker's lock. While the engine is closed there are no threads, and the result holds none.
   std::unique_lock<std::mutex> LockIfOpen();
   // Returns a function that runs its argument with `lock` released.
   global::Unlocked Unlocking(std::unique_lock<std::mutex>& lock);
@@ -134,8 +82,8 @@ class GlobalStream {
   Status Advance(std::unique_lock<std::mutex>& lock, const Weights& weights,
                  global::Progress* progress);
   // Waits for segments for as long as `waits` is true.
-  Status FetchWhile(const std::function<bool(const global::JoinProgress&)>& waits, WaitLimit* limit,
-                    ProgressCaller* progress);
+  Status FetchWhile(const std::function<bool(const global::JoinProgress&)>& waits,
+                    const JoinAttempt& attempt);
   // Returns false if the wait has ended. The trainer's callback runs without the lock.
   bool Await(std::unique_lock<std::mutex>& lock, Clock::time_point end, const EndsWait& ends_wait);
 

@@ -21,7 +21,7 @@ from typing import Any, Callable
 
 import torch
 
-from ..._native.library import Options
+from ..._native import declarations as c
 from ..._native.transfer import Transfer
 from ..._values.packing import Packed
 from .shadows import Shadow, Shadows
@@ -35,7 +35,7 @@ _SENDER = ".sender"  # the key that identifies the sender; no shadow has this na
 
 
 def common_shadows(
-    shadows: Shadows, steps: int, options: Options, transfer_id: int, replicas: int
+    shadows: Shadows, steps: int, options: c.Options, transfer_id: int, replicas: int
 ) -> dict[str, Any]:
     """Returns the new values of the shadows, by name. Raises TransferError.
 

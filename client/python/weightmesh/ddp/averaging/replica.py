@@ -30,7 +30,7 @@ import contextlib
 import glob
 import logging
 import os
-from typing import TYPE_CHECKING, Any, Callable, NamedTuple, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Callable, NamedTuple, TypeVar
 from collections.abc import Iterator
 
 import torch
@@ -39,12 +39,12 @@ from torch.distributed import ProcessGroup
 from ..._base.advice import is_about_mesh_calls
 from ..._checkpoint.global_copy import GlobalCopy
 from ..._mesh.mesh import Mesh
-from ..._mesh.training import Training
+from ..._mesh.options import Settings
 from ..._model.group_module import GroupWeights
 from ..._model.module import ModuleWeights, unwrap
 from ..._model.sharded_module import sharded_parts
+from ..._native import declarations as c
 from ..._native import replica as native
-from ..._native.library import TELL_COLLECTIVE, TELL_LOSS
 from ..._ranks.process_group import ProcessGroupRanks
 from ..base.reports import log
 from ..files.save_record import Course
@@ -96,8 +96,7 @@ class Replica(Mesh):
 
     if TYPE_CHECKING:
         _weights: ModuleWeights
-        _replica: native.Replica  # type: ignore[assignment]
-        _training: Training  # type: ignore[assignment]
+        _replica: native.Replica
 
     def __init__(
         self,
@@ -167,12 +166,12 @@ class Replica(Mesh):
             weights.keep_copies_on_host()
         return weights
 
-    def _start(self, init: str, options: dict[str, object], *rest: object) -> None:
+    def _start(self, settings: Settings) -> None:
         """Overrides Mesh: starts the run with the course of the script's resumed checkpoint."""
         # Mesh._start resumes from `_record`, which usually comes from a checkpoint of the Mesh.
-        self._record = cast(Any, self._resumed_course)
-        options = {**options, "needs_all_updates": int(self.config.needs_all_updates)}
-        super()._start(init, options, *rest)  # type: ignore[no-untyped-call]
+        self._record = self._resumed_course or None
+        settings.options["needs_all_updates"] = int(self.config.needs_all_updates)
+        super()._start(settings)
 
     def course(self) -> Course:
         """The state of the sync schedule and the outer optimizer, which a resume needs."""
@@ -221,7 +220,7 @@ class Replica(Mesh):
         if self._is_behind_others:
             self._loops.stop = self.config.length if self.config.length > self.steps else _NO_STOP
         try:
-            result = super()._count_step(loss)  # type: ignore[no-untyped-call,unused-ignore]
+            result = super()._count_step(loss)
         finally:
             self._loops.stop = None
         if result.heard:  # the highest step among the weights that this sync has received
@@ -312,10 +311,10 @@ class Replica(Mesh):
 
     def report_wait(self, seconds: float) -> None:
         """Tells the daemon, for its status page, how long this rank has waited in collectives."""
-        self._replica.tell(TELL_COLLECTIVE, seconds)
+        self._replica.tell(c.TELL_COLLECTIVE, seconds)
 
     def show_loss(self, loss: float) -> None:
-        self._replica.tell(TELL_LOSS, loss)
+        self._replica.tell(c.TELL_LOSS, loss)
 
     # These four pass operators' requests to save or stop, and their answers, to the library.
     def poll_request(self) -> native.Request:

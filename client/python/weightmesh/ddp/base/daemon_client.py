@@ -143,7 +143,7 @@ class Reply(NamedTuple):
 
 
 class Membership(NamedTuple):
-    """This machine's place in the job: the first fields of collective::MemberPosition."""
+    """This machine's place in the job: collective::MemberPosition."""
 
     world: int  # a hash of the run's name
     id: int  # drawn by the agent at each `enter`
@@ -160,6 +160,10 @@ class Membership(NamedTuple):
     generation: int = 0  # identifies this start of the job; 0 until there is a node rank
     tenure: int = 0  # if two machines have one node rank, the higher tenure keeps it
     first_step_barrier: int = 0  # NONE for a late machine that is not ready to train
+    collectives: int = 0  # how many the script has called
+    step: int = 0
+    reached_step_barrier: int = 0
+    passed_step_barrier: int = 0
 
     @property
     def founders(self) -> int:
@@ -195,7 +199,7 @@ class DaemonClient:
         self._path, self._name, self._poll = path, name, poll
         self._world = int(hashlib.sha256(run_id.encode(errors="replace")).hexdigest()[:16], 16)
         # A restarted daemon learns the state of the job from these three.
-        self._membership = b""  # the daemon's bytes, which begin with a Membership
+        self._membership = b""  # a packed Membership, as the daemon has last sent it
         self.present: tuple[int, ...] = ()  # the node ranks of the machines that are still there
         self._begin: Request | None = None  # the BEGIN request of this start, once it is made
         self.report = MachineReport()
@@ -289,9 +293,8 @@ class DaemonClient:
         self.socket.close()
         self.socket = socket.socket(socket.AF_UNIX)
         self.socket.connect(self._path)
-        # Count this connection. The daemon's bytes after the Membership go back to it unchanged.
         counted = self.membership._replace(connections=self.membership.connections + 1)
-        self._membership = _MEMBERSHIP.pack(*counted) + self._membership[_MEMBERSHIP.size :]
+        self._membership = _MEMBERSHIP.pack(*counted)
         self._exchange(Request(Op.ENTER, Key(), value=self._name.encode(errors="replace")))
         # A restarted daemon must also learn that the training has begun.
         if self._begin is not None:
@@ -303,7 +306,7 @@ class DaemonClient:
         of_machine = request.deals, *request.work, *vars(self.report).values()
         options = struct.pack("<24Q", request.op, *request.key, *numbers, *of_loop, *of_machine)
         present = struct.pack(f"<Q{len(self.present)}I", len(self.present), *self.present)
-        payload = pack_strings(options, self._membership) + present + pack_strings(request.value)
+        payload = options + self._membership + present + pack_strings(request.value)
         header = _HEADER.pack(_MAGIC, _VERSION, _REQUEST, len(payload), 0)
         self.socket.sendall(header + payload)
 
@@ -312,10 +315,10 @@ class DaemonClient:
         self._send(request)
         while True:
             reader = self._receive()
-            kind, key = reader.number(8), Key(*struct.unpack_from("<3Q", reader.string()))
+            kind, key = reader.number(8), Key(*struct.unpack("<3Q", reader.read(24)))
             # Each reply updates our copy of the state. Its text is a notice, the reason for a
             # refusal, or the run's settings for a late machine.
-            self._membership = reader.string()
+            self._membership = reader.read(_MEMBERSHIP.size)
             self.present = tuple(reader.number(4) for _ in range(reader.number(8)))
             text = reader.string()
             if kind in (_REFUSED, _NO_PLACE):
@@ -326,7 +329,7 @@ class DaemonClient:
                 continue
             count = reader.number(8)
             values = {reader.number(4): reader.string() for _ in range(count)}  # by node rank
-            may_restart, recovery = bool(reader.number(8)), reader.number(8)
+            may_restart, recovery = bool(reader.number(1)), reader.number(8)
             if kind == _LOST:
                 raise Lost(text.decode(errors="replace"), recovery)
             self.run_info = text or self.run_info

@@ -23,7 +23,7 @@ _signature = functools.lru_cache(None)(inspect.signature)
 
 def untraced(function: Function) -> Function:
     """Returns a wrapper that torch.compile runs as plain Python, with all that it calls."""
-    disable: Callable[[Function], Function] = torch._disable_dynamo
+    disable: Callable[[Function], Function] = vars(torch)["_disable_dynamo"]
     return disable(lambda *arguments: function(*arguments))  # `disable` takes no bound method
 
 

@@ -23,7 +23,7 @@ import torch
 
 from ..._mesh.options import find_names, make_options
 from ..._model.samples import Samples
-from ..._native import library as _library
+from ..._native import declarations as c
 from ..._native.transfer import Transfer, TransferError
 from ..._native.waiting import Waiting
 from ..._values.packing import Packed, checksum
@@ -158,7 +158,7 @@ def _transfer(
     transfer_id = agent.generation + zlib.crc32(repr(name).encode(), agent.local_rank)
     with Waiting() as waiting:
         transfer = Transfer(meeting=transfer_id, replicas=nnodes, rank=priority)
-        transfer.run(make_options(find_names({}), _library.HOST, waiting), packed.parts())
+        transfer.run(make_options(find_names({}), c.HOST, waiting), packed.parts())
     return packed.received()
 
 

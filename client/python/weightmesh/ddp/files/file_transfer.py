@@ -22,7 +22,7 @@ from collections.abc import Mapping
 from ..._base.messages import say
 from ..._base.permissions import Permissions
 from ..._mesh.options import find_names, make_options
-from ..._native import library as _library
+from ..._native import declarations as c
 from ..._native.transfer import Parts, Pieces, Transfer
 from ..._native.waiting import Waiting
 from ..._storage.draft import Draft
@@ -46,10 +46,10 @@ def _run(transfer: Transfer, parts: Parts, on_progress: Callable[[bytes], object
             return True
 
         # An exception cannot unwind through C, so it is kept and True ends the transfer.
-        waiting.callback = _library.PROGRESS(
+        waiting.callback = c.PROGRESS(
             lambda message, _context: not waiting.guarded(check_signals_and_report, message)
         )
-        transfer.run(make_options(find_names({}), _library.HOST, waiting), parts)
+        transfer.run(make_options(find_names({}), c.HOST, waiting), parts)
 
 
 def pass_message(transfer_id: int, own: bytes, poll: Callable[[], object]) -> bytes:

@@ -30,7 +30,8 @@ from typing import Callable
 from ..._base import trainer_events
 from ..._base.messages import say
 from ..._lifecycle.controller import Controller, Interval
-from ..._native.saving import Boundary, SavePlan, Sequel, WriteKind
+from ..._native import declarations as c
+from ..._native.saving import SavePlan
 from ..._ranks.ranks import Ranks
 from ..._storage.entries import Saved
 from ..agent.hub import SIGNAL_MARK
@@ -124,7 +125,7 @@ class Ending:
         is_cheap = self._averager.has_averaged and writes.age() > _PAUSES_PER_WRITE * writes.seconds
         rescues_early = self._rescue.stands_in() and (is_cheap or not self._rescue.has_stood_in)
         plan = controller.decide(
-            Boundary.AFTER_STEP,
+            c.Boundary.AFTER_STEP,
             # The operator's stop may be one that waits for the script's next checkpoint.
             at_next_save=self._replica.stops_at_next_save,
             is_outdated=rescues_early,
@@ -169,9 +170,11 @@ class Ending:
         if rank_0_has_saved:
             self._follow_saves(proposals)
         # A stop takes precedence over a restart, and both over a plain checkpoint.
-        chosen = max(proposals.values(), key=lambda x: (x.sequel == Sequel.STOP, x.sequel, x.write))
+        chosen = max(
+            proposals.values(), key=lambda x: (x.sequel == c.Sequel.STOP, x.sequel, x.write)
+        )
         plan = SavePlan(
-            averages=bool(chosen.write), write=WriteKind(chosen.write), sequel=Sequel(chosen.sequel)
+            averages=bool(chosen.write), write=c.Write(chosen.write), sequel=c.Sequel(chosen.sequel)
         )
         if next_step is None or self._has_agreed_plan():  # an earlier plan is carried out first
             return
@@ -210,9 +213,9 @@ class Ending:
         if self._framework_saves():
             writers = ranks
             # Each machine has all that a checkpoint holds, so a restart need not wait for a copy.
-            if plan.sequel == Sequel.RESTART and self._replica.config.is_joinable:
+            if plan.sequel == c.Sequel.RESTART and self._replica.config.is_joinable:
                 writers = ranks.lead_each_disk(self._loop.checkpoint_folder())
-            path = self._loop.save(writers, is_last=plan.write == WriteKind.LAST)
+            path = self._loop.save(writers, is_last=plan.write == c.Write.LAST_WRITE)
             return ranks.on_first(lambda: Saved.at(self._loop.step(), path))
         # Under FSDP2 the other local ranks hand their shards to the writer.
         self._rescue.help_writer()
@@ -239,7 +242,7 @@ class Ending:
         """Says at which step the job ends, and from where it will resume."""
         step, path = self._controller.writes.saved or Saved(0, "")
         text = f"the job stops after step {step}"
-        if plan.sequel == Sequel.RESTART:
+        if plan.sequel == c.Sequel.RESTART:
             text = f"the machines have changed, so the script restarts after step {step}"
         if self._framework_saves() or not plan.write:
             text += f". Its checkpoint is {path}"
@@ -250,5 +253,5 @@ class Ending:
                 if 0 in self._agent.present_nodes
                 else "means, from rank 0's last checkpoint"
             )
-        if self._agent.is_lowest or plan.sequel == Sequel.RESTART:
+        if self._agent.is_lowest or plan.sequel == c.Sequel.RESTART:
             say(text)

@@ -9,7 +9,6 @@ People copy tokens by hand, so reading one tolerates what editors and shells add
 
 from __future__ import annotations
 
-import codecs
 import hashlib
 import os
 import re
@@ -54,9 +53,8 @@ class Token:
                 f"cannot read the token in {path}: {error.strerror}. For a new job, make the file "
                 "with `weightmesh token FILE`"
             ) from None
-        # PowerShell writes UTF-16.
-        is_utf16 = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
-        text = content.decode("utf-16" if is_utf16 else "utf-8", errors="replace")
+        # As in the daemon, this drops a byte order mark, and every second byte of UTF-16.
+        text = content.decode("ascii", errors="ignore").replace("\0", "")
         return cls(text.partition("@")[0], path)
 
     def run_id(self) -> str:

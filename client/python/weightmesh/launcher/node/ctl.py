@@ -40,11 +40,7 @@ class Ctl:
         secret = "--secret-file=/proc/self/fd/0"
         done = _run(self._program, *words, secret, given=self._token.digits)
         if done.returncode != 0:
-            is_old = "not expected" in done.stderr  # it does not know one of these options
-            fix = ". It is older than this package: install the same release" if is_old else ""
-            raise RuntimeError(
-                f"{self._program} could not create a certificate: {done.stderr.strip()}{fix}"
-            )
+            raise RuntimeError(f"{self._program} made no certificate: {done.stderr.strip()}")
         return self._folder / role / name
 
 
@@ -55,9 +51,9 @@ class DaemonClient(NamedTuple):
     address: Address
     certificate: Path
 
-    def query(self, command: str) -> Any:
+    def query(self, *words: str) -> Any:
         """Runs a command, and returns its JSON output. Raises RuntimeError if it fails."""
-        done = _run(self.program, *self._options(), "--output=json", command)
+        done = _run(self.program, *self._options(), "--output=json", *words)
         if done.returncode != 0:
             raise RuntimeError(done.stderr.strip())
         return json.loads(done.stdout)

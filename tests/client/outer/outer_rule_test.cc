@@ -1,6 +1,6 @@
 // Tests OuterRule, which chooses the outer optimizer's step for each tensor under fixed local
 // steps. Seeded runs of one tensor check that it backs off when it overshoots, and leaves a
-// script's edits alone. The C functions of weightmesh/outer.h are tested, too.
+// script's edits alone.
 //
 // The *outer step* is the optimizer step, with momentum, that is applied to the averaged change of
 // the weights, as in DiLoCo. With x the weights, y their published copy, w the average with the
@@ -21,8 +21,6 @@
 #include <random>
 #include <string>
 #include <vector>
-
-#include "client/include/weightmesh/outer.h"
 
 namespace weightmesh::client {
 namespace {
@@ -304,49 +302,6 @@ TEST(OuterRuleTest, ATensorThatIsNotTrainedHasNoOuterStep) {
   EXPECT_EQ(paused.x, before);
   untrained.is_trained = false;
   EXPECT_EQ(untrained.Turns(10).lead, 0);
-}
-
-TEST(OuterRuleTest, TheFunctionsForCGiveTheStepAndNameWrongArguments) {
-  // The *places* are the indices of the weights that the rule samples: at most 512 of a tensor.
-  uint64_t places[WEIGHTMESH_OUTER_PLACES_MAX];
-  ASSERT_EQ(weightmesh_outer_places(uint64_t{1} << 40, places), 512u);
-  EXPECT_LT(places[511], uint64_t{1} << 40);
-  ASSERT_EQ(weightmesh_outer_places(2, places), 2u);
-
-  const float before[] = {-1, 1};
-  const float after[] = {-1.01f, 1.02f};
-  weightmesh_streaming streaming = WEIGHTMESH_INIT(weightmesh_streaming);
-  streaming.chosen = WEIGHTMESH_CHOOSE_RATE | WEIGHTMESH_CHOOSE_MOMENTUM;
-  weightmesh_outer_sight sight = {.struct_size = sizeof sight,
-                                  .tensor = 0,
-                                  .name = "w",
-                                  .parameters = 2,
-                                  .before = before,
-                                  .after = after,
-                                  .lowest = -1.01,
-                                  .highest = 1.02,
-                                  .largest_move = 0.02,
-                                  .untrained = 0};
-  weightmesh_outer_step step = WEIGHTMESH_INIT(weightmesh_outer_step);
-  weightmesh_outer* const outer = weightmesh_outer_new();
-  const auto refusal = [&] {
-    const weightmesh_status status = weightmesh_outer_choose(outer, &streaming, &sight, &step);
-    return std::string(status == WEIGHTMESH_INVALID ? step.warning : "");
-  };
-  EXPECT_NE(refusal().find("local_steps 0"), std::string::npos);
-  streaming.local_steps = 30;
-  EXPECT_EQ(refusal(), "");
-  EXPECT_NEAR(step.momentum, 0.85, 1e-6);
-  EXPECT_NEAR(step.lead, 0.40, 1e-6);
-  EXPECT_TRUE(std::isinf(step.low) && std::isinf(step.high) && step.only_averages == 0);
-  sight.parameters = 1;
-  EXPECT_NE(refusal().find("keep their sizes"), std::string::npos);
-  sight.tensor = 2;
-  EXPECT_NE(refusal().find("sight.tensor is 2"), std::string::npos);
-  sight.after = nullptr;
-  EXPECT_NE(refusal().find("samples"), std::string::npos);
-  EXPECT_EQ(weightmesh_outer_choose(nullptr, &streaming, &sight, &step), WEIGHTMESH_INVALID);
-  weightmesh_outer_free(outer);
 }
 
 }  // namespace
