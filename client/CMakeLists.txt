@@ -217,7 +217,7 @@ install(FILES $<TARGET_FILE:weightmesh> DESTINATION ${WEIGHTMESH_PYTHON_FOLDER}/
 file(CONFIGURE OUTPUT version.txt CONTENT "${PROJECT_VERSION}\n")
 install(FILES ${CMAKE_CURRENT_BINARY_DIR}/version.txt DESTINATION ${WEIGHTMESH_PYTHON_FOLDER}/weightmesh
         COMPONENT python)
-if(SKBUILD)
-  install(FILES ${CMAKE_SOURCE_DIR}/LICENSE ${CMAKE_SOURCE_DIR}/deploy/debian/copyright
-          DESTINATION ${SKBUILD_METADATA_DIR}/licenses COMPONENT python)
+if(SKBUILD_PROJECT_NAME STREQUAL weightmesh)
+  set_property(TARGET weightmesh PROPERTY SOVERSION)  # a wheel holds no symbolic links
+  install(TARGETS weightmesh LIBRARY DESTINATION weightmesh COMPONENT wheel)
 endif()

@@ -24,9 +24,9 @@ jobs:
       - name: Check that the tag names the version in CMakeLists.txt
         if: github.ref_type == 'tag'
         run: grep -F "project(weightmesh VERSION ${GITHUB_REF_NAME#v} " CMakeLists.txt
+      - name: Name the repository on the wheels' pages
+        run: sed -i "/^requires-python/a urls.Repository = '$GITHUB_SERVER_URL/$GITHUB_REPOSITORY'" {client/python,deploy/wheel}/pyproject.toml
       - run: deploy/wheel/build.sh ${{ matrix.wheel }}
-        env:
-          WEIGHTMESH_PROJECT_URL: ${{ github.server_url }}/${{ github.repository }}
       - uses: actions/upload-artifact@v4
         with:
           name: release-${{ matrix.wheel }}-${{ runner.arch }}

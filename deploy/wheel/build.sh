@@ -2,31 +2,15 @@
 # Builds wheels for every Linux with glibc 2.28 into build/wheels, and checks them with auditwheel.
 #
 # Usage: build.sh [WHEEL]...
-#        build.sh --from BUILD
 #   WHEEL          package or daemon: that wheel for this machine's processor. x86_64 or aarch64: the package for that
 #                  processor. By default package, daemon and aarch64
-#   --from BUILD   packs both wheels from a finished build into BUILD/wheels, for machines with the same libraries
 #
 # Needs Python 3.10 with venv, PyPI and conda-forge; the folder locks has the hashes of all downloads.
-# --from needs only Python and strip.
 set -euo pipefail
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
 own=$(uname -m)
 
 die() { printf 'build.sh: %s\n' "$2" >&2; exit "$1"; }
-
-if [ "${1-}" = --from ]; then
-  [ $# = 2 ] || die 2 "--from needs the folder of a build, and nothing else; see --help"
-  [ -x "$2/bin/weightmeshd" ] || die 2 "$2 has no bin/weightmeshd: build first"
-  from=$(realpath "$2")
-  mkdir -p "$from/wheels"
-  rm -f "$from"/wheels/weightmesh{,_daemon}-*"$own.whl"
-  PYTHONPATH=$here python3 -B -c 'import sys, recipe
-for wheel in recipe.PackageWheel(), recipe.DaemonWheel():
-    wheel.build_wheel(sys.argv[1] + "/wheels", {"build": sys.argv[1]})' "$from"
-  ls -l "$from/wheels"
-  exit 0
-fi
 
 if [ $# = 0 ]; then
   set -- package daemon

@@ -11,10 +11,10 @@ from __future__ import annotations
 import json
 import re
 import shutil
+import subprocess
 from pathlib import Path
 
 from symbol_versions import without_new_cxx_versions
-from toolchains import BuildError, Toolchain
 
 # These libraries are not copied. Every manylinux system has them, or they must fit the GPU's
 # driver.
@@ -25,12 +25,15 @@ _OF_THE_SYSTEM = re.compile(
 _HEADERS_ONLY = "cli11", "cpp-httplib", "xxhash"
 
 
+def _run(*command: str | Path) -> str:
+    return subprocess.check_output(command, text=True)
+
+
 class Bundle:
     """Fills `package`/lib for the programs in `package`/bin, from conda-forge's `prefix`."""
 
-    def __init__(self, package: Path, toolchain: Toolchain, prefix: Path) -> None:
+    def __init__(self, package: Path, prefix: Path) -> None:
         self._package = package
-        self._toolchain = toolchain
         self._prefix = prefix
         self._copied: set[str] = set()  # paths in the prefix
 
@@ -39,10 +42,10 @@ class Bundle:
         programs = sorted((self._package / "bin").iterdir())
         binaries = programs + self._add_ucx_modules()
         for binary in binaries:  # the list grows, so the libraries' own needs are copied, too
-            for name in self._toolchain.output("patchelf", "--print-needed", binary).split():
+            for name in _run("patchelf", "--print-needed", binary).split():
                 if not _OF_THE_SYSTEM.fullmatch(name) and all(name != b.name for b in binaries):
                     binaries.append(self._copy(self._prefix / "lib" / name, f"lib/{name}"))
-        self._toolchain.run("strip", self._package / "lib/libstdc++.so.6")
+        _run("strip", self._package / "lib/libstdc++.so.6")
         for program in programs:
             self._seek_libraries_in(program, "$ORIGIN/../lib")
         for binary in binaries:
@@ -51,7 +54,7 @@ class Bundle:
 
     def _seek_libraries_in(self, binary: Path, folder: str) -> None:
         """Sets DT_RPATH, which unlike DT_RUNPATH wins over a cluster's LD_LIBRARY_PATH."""
-        self._toolchain.run("patchelf", "--force-rpath", "--set-rpath", folder, binary)
+        _run("patchelf", "--force-rpath", "--set-rpath", folder, binary)
 
     def _relocated(self, binary: bytes) -> bytes:
         """Replaces the prefix in the binary's strings with /usr, and pads them to the same length.
@@ -69,7 +72,7 @@ class Bundle:
     def _copy(self, source: Path, target: str) -> Path:
         """A wheel holds no symbolic links, so the copy gets the name by which it is loaded."""
         if not source.exists():
-            raise BuildError(f"the daemon needs {source}, which no package has brought")
+            raise SystemExit(f"the daemon needs {source}, which no package has brought")
         copy = self._package / target
         copy.parent.mkdir(parents=True, exist_ok=True)
         shutil.copyfile(source, copy)
@@ -85,13 +88,13 @@ class Bundle:
         # already. So they become dependencies of UCX's module for RDMA.
         drivers = []
         for driver in sorted(self._prefix.glob("lib/libibverbs/*.so")):
-            soname = self._toolchain.output("patchelf", "--print-soname", driver).strip()
+            soname = _run("patchelf", "--print-soname", driver).strip()
             added.append(self._copy(driver, f"lib/{soname or driver.name}"))
             self._seek_libraries_in(added[-1], "$ORIGIN")
             drivers += ["--add-needed", added[-1].name]
         if not drivers:
-            raise BuildError(f"{self._prefix} has no drivers for RDMA: remove that folder")
-        self._toolchain.run("patchelf", *drivers, self._package / "lib/ucx/libuct_ib.so.0")
+            raise SystemExit(f"{self._prefix} has no drivers for RDMA: remove that folder")
+        _run("patchelf", *drivers, self._package / "lib/ucx/libuct_ib.so.0")
         return added
 
     def _add_licences(self, licences: Path) -> None:

@@ -10,15 +10,11 @@ conda-forge into a folder called the *prefix*. By default `candidates` offers, i
 
 The variable WEIGHTMESH_TOOLCHAIN and the build's settings can restrict that.
 
-The build backend asks `requirements` what pip must install, and then tries the `candidates` until
-one raises no BuildError. In the settings, `finished_build` names a CMake folder to pack instead of
-compiling, `is_portable` demands the third toolchain, and `is_cross` says that `processor` is not
-this machine's.
+The build backend asks `requirements` what pip must install, and then tries the `candidates`.
 """
 
 from __future__ import annotations
 
-import collections
 import contextlib
 import dataclasses
 import os
@@ -29,23 +25,48 @@ import subprocess
 import sys
 from pathlib import Path
 from collections.abc import Iterator, Mapping
+from typing import Any, NamedTuple
 
 import conda_forge
-from build_settings import Settings
 
-_CMAKE_MIN = 4, 4
+USER_ENVIRONMENT = dict(os.environ)  # as pip has given it
 _CUDA_MAJOR = 12  # the CUDA release that the wheels are built with; conda_forge.py says why
 _BYTES_PER_COMPILER = 2 << 30  # the memory that one compiler process may need
 _COMPILERS_MAX = 8  # a container or a login node shows more cores than one user may take
 _MEMORY_LIMITS = "/sys/fs/cgroup/memory.max", "/sys/fs/cgroup/memory/memory.limit_in_bytes"
-_ERROR_LINES_MAX = 20
 # A portable build sees only these variables. Others, as from a cluster's modules, would lead it to
 # this machine's headers and libraries.
-_PORTABLE_VARIABLES = re.compile(r"HOME|TMPDIR|XDG_CACHE_HOME|CCACHE_\w+")
+_PORTABLE_VARIABLES = re.compile(r"HOME|TMPDIR|XDG_CACHE_HOME|CMAKE_ARGS|(CCACHE|SKBUILD)_\w+")
 
 
-class BuildError(Exception):
-    """A toolchain has failed. The text has the last lines of the failing program."""
+class Wish(NamedTuple):
+    """What the build's settings demand of the toolchain."""
+
+    finished_build: Path | None  # a CMake folder to pack, instead of compiling
+    is_portable: bool  # the wheel must run on other machines, too
+    processor: str  # on which the result runs
+    has_toolchain_file: bool
+
+    @classmethod
+    def take_from(cls, settings: dict[str, Any]) -> Wish:
+        """Removes the settings that scikit-build-core does not know."""
+        finished, portable = settings.pop("build", ""), settings.pop("portable", "no").lower()
+        # Tools for cross-builds name the processor in this variable.
+        host = os.environ.get("_PYTHON_HOST_PLATFORM") or platform.machine()
+        processor = settings.pop("processor", host.rpartition("-")[2])
+        is_portable = portable in ("yes", "true", "on", "1")
+        if not is_portable and portable not in ("no", "false", "off", "0"):
+            sys.exit(f"The setting portable is {portable!r}; give yes or no")
+        if processor not in ("x86_64", "aarch64", platform.machine()):
+            sys.exit(f"The setting processor is {processor!r}; give x86_64 or aarch64")
+        if finished and (is_portable or processor != platform.machine()):
+            sys.exit(f"build={finished} packs what is compiled for this machine: leave it out")
+        has_file = re.search("(?i)toolchain.file", f"{settings} {os.environ}") is not None
+        return cls(Path(finished).resolve() if finished else None, is_portable, processor, has_file)
+
+    @property
+    def is_cross(self) -> bool:
+        return self.processor != platform.machine()
 
 
 @dataclasses.dataclass(frozen=True)
@@ -66,27 +87,6 @@ class Toolchain:
         system = f"manylinux_{conda_forge.GLIBC.replace('.', '_')}" if self.prefix else "linux"
         return f"{system}_{self.processor}"
 
-    def run(self, *command: str | Path) -> None:
-        """Runs a program, and passes its output on meanwhile. Raises BuildError if it fails."""
-        last: collections.deque[str] = collections.deque(maxlen=_ERROR_LINES_MAX)
-        try:
-            child = subprocess.Popen(
-                command, env=self.environment, stdout=subprocess.PIPE, stderr=subprocess.STDOUT
-            )
-        except OSError as error:
-            raise BuildError(str(error)) from error
-        with child:
-            for line in child.stdout or ():
-                text = line.decode(errors="replace")
-                print(text, end="", flush=True)
-                if text.strip() and not text.startswith(("-- ", "[")):  # not mere progress
-                    last.append(text)
-        if child.returncode:
-            raise BuildError(f"{''.join(last)}{command[0]} ends with status {child.returncode}")
-
-    def output(self, *command: str | Path) -> str:
-        return subprocess.check_output(command, env=self.environment, text=True)
-
 
 def compilers_at_once() -> str:
     """How many compilers may run in parallel, within the cores and the memory of this process."""
@@ -98,48 +98,35 @@ def compilers_at_once() -> str:
     return os.environ.get("CMAKE_BUILD_PARALLEL_LEVEL") or str(max(1, fitting))
 
 
-def _choice(settings: Settings) -> str:
+def _choice(wish: Wish) -> str:
     """Which toolchains may be used: "auto", "system" or "conda-forge"."""
     choice = os.environ.get("WEIGHTMESH_TOOLCHAIN") or "auto"
     if choice not in ("auto", "system", "conda-forge"):
         sys.exit(f"WEIGHTMESH_TOOLCHAIN is {choice!r}; give auto, system or conda-forge")
-    if settings.is_portable and choice == "system":
+    if wish.is_portable and choice == "system":
         sys.exit("portable=yes needs conda-forge's toolchain: unset WEIGHTMESH_TOOLCHAIN")
-    if settings.is_portable:
+    if wish.is_portable:
         return "conda-forge"
-    if settings.is_cross and choice == "auto":  # the system's compiler needs a toolchain file
-        has_own = any("CMAKE_TOOLCHAIN_FILE" in each for each in settings.configure_options)
-        return "system" if has_own else "conda-forge"
+    if wish.is_cross and choice == "auto":  # the system's compiler needs a toolchain file
+        return "system" if wish.has_toolchain_file else "conda-forge"
     return choice
 
 
-def _release(program: str) -> tuple[int, int]:
-    """The program's major and minor version, or zeros if it does not run."""
+def _is_of_our_cuda(nvcc: str) -> bool:
     try:
-        text = subprocess.check_output([program, "--version"], stderr=subprocess.DEVNULL)
+        return f"release {_CUDA_MAJOR}." in subprocess.check_output([nvcc, "--version"], text=True)
     except (OSError, subprocess.CalledProcessError):
-        return 0, 0
-    found = re.search(rb"(\d+)\.(\d+)", text)
-    return (int(found[1]), int(found[2])) if found else (0, 0)
+        return False
 
 
 def _has_compiler() -> bool:
     return bool(os.environ.get("CXX")) or any(map(shutil.which, ("c++", "g++", "clang++")))
 
 
-def requirements(settings: Settings) -> list[str]:
-    """What pip must install for the build."""
-    if settings.finished_build:
-        return []
-    needed = []
-    if _choice(settings) != "system" and conda_forge.serves_this_machine():
-        needed.append(conda_forge.FETCHER)
-    if _choice(settings) != "conda-forge" and _has_compiler():
-        if _release("cmake") < _CMAKE_MIN:
-            needed.append("cmake>={}.{}".format(*_CMAKE_MIN))
-        if not any(_release("ninja")):  # (0, 0): it is missing
-            needed.append("ninja")
-    return needed
+def requirements(wish: Wish) -> list[str]:
+    """What pip must install to get the toolchains."""
+    may_fetch = not wish.finished_build and _choice(wish) != "system"
+    return [conda_forge.FETCHER] if may_fetch and conda_forge.serves_this_machine() else []
 
 
 def _compiler(prefix: Path, name: str, processor: str = platform.machine()) -> Path:
@@ -160,14 +147,14 @@ def _fetched_nvcc() -> dict[str, object]:
     }
 
 
-def _portable(nvcc: Mapping[str, object], settings: Settings) -> Toolchain:
+def _portable(nvcc: Mapping[str, object], wish: Wish) -> Toolchain:
     """The toolchain that takes nothing from this machine, so that the wheel runs on others.
 
     A cross-build takes its compiler from another prefix. nvcc stays the same, because the GPU
     kernels are the same for every processor.
     """
-    prefix, processor = conda_forge.fetch(), settings.processor
-    compilers = conda_forge.fetch(processor) if settings.is_cross else prefix
+    prefix, processor = conda_forge.fetch(), wish.processor
+    compilers = conda_forge.fetch(processor) if wish.is_cross else prefix
     target = compilers / f"{processor}-conda-linux-gnu"
     definitions = {
         **nvcc,
@@ -193,19 +180,19 @@ def _portable(nvcc: Mapping[str, object], settings: Settings) -> Toolchain:
     return Toolchain("conda-forge's toolchain", definitions, environment, prefix, processor)
 
 
-def candidates(settings: Settings, failures: list[str]) -> Iterator[Toolchain]:
+def candidates(wish: Wish, failures: list[str]) -> Iterator[Toolchain]:
     """Yields the toolchains in the order in which they should be tried.
 
     It is lazy, so it fetches from conda-forge only if the earlier ones have failed. If that is not
     possible, the reason is appended to `failures`.
     """
-    choice, processor = _choice(settings), settings.processor
-    if settings.finished_build:
+    choice, processor = _choice(wish), wish.processor
+    if wish.finished_build:
         yield Toolchain("a finished build", {}, os.environ, processor=processor)
         return
     tries_system = choice == "auto" and _has_compiler()
     nvcc = shutil.which("nvcc") or "/usr/local/cuda/bin/nvcc"
-    if tries_system and _release(nvcc)[0] == _CUDA_MAJOR:
+    if tries_system and _is_of_our_cuda(nvcc):
         definitions = {"WEIGHTMESH_CUDA": "ON", "WEIGHTMESH_NVCC": nvcc}
         yield Toolchain("the system's toolchain and nvcc", definitions, os.environ)
     if choice != "system":
@@ -214,7 +201,7 @@ def candidates(settings: Settings, failures: list[str]) -> Iterator[Toolchain]:
             if tries_system:
                 name = "the system's toolchain and conda-forge's nvcc"
                 yield Toolchain(name, fetched, os.environ)
-            yield _portable(fetched, settings)
+            yield _portable(fetched, wish)
         except conda_forge.FetchError as error:
             failures.append(f"Cannot fetch from conda-forge: {error}")
             print(failures[-1], flush=True)

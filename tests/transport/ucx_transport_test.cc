@@ -245,7 +245,7 @@ TEST(UcxTransportTest, LoopbackHasTcpAndNoRdma) {
   EXPECT_EQ(rdma.status().code(), absl::StatusCode::kUnimplemented);
 }
 
-TEST(UcxTransportTest, FitsItsLikeAndEarlierReleasesButNotLargerMessages) {
+TEST(UcxTransportTest, FitsItsLikeButNotLargerMessages) {
   const UcxNode plain(1);
   setenv("UCX_TCP_RX_SEG_SIZE", "2m", 1);
   setenv("UCX_TCP_TX_SEG_SIZE", "2m", 1);
@@ -254,7 +254,6 @@ TEST(UcxTransportTest, FitsItsLikeAndEarlierReleasesButNotLargerMessages) {
   unsetenv("UCX_TCP_TX_SEG_SIZE");
   EXPECT_EQ(plain.transport->WhyUnfit(plain.transport->traits()), "");
   EXPECT_EQ(plain.transport->WhyUnfit(plain.transport->traits() + " later=word"), "");
-  EXPECT_EQ(plain.transport->WhyUnfit(""), "");
   EXPECT_THAT(plain.transport->WhyUnfit("major=x"), HasSubstr("cannot be read"));
   EXPECT_THAT(plain.transport->WhyUnfit(large.transport->traits()),
               HasSubstr("messages of 2097152 bytes at the peer"));

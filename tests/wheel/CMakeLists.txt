@@ -1,2 +1,2 @@
-# Tests of the wheels' recipe that compile no wheel. The steps wheels and bare-wheels of tests/run.sh run the others.
-weightmesh_python_tests(QUICK recipe CI finished_build)
+# Tests of the wheels' build backend that compile no wheel. The steps wheels and bare-wheels of tests/run.sh run the others.
+weightmesh_python_tests(CI backend finished_build)

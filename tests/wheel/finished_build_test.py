@@ -6,8 +6,8 @@ wheels, and import the package from there in a new interpreter.
 
 from __future__ import annotations
 
+import email
 import os
-import platform
 import shutil
 import subprocess
 import sys
@@ -32,53 +32,50 @@ class FinishedBuild(unittest.TestCase):
         for name in "bin", "lib":
             (self.build / name).symlink_to(BUILD / name)
 
-    def output(self, *command: str | Path, status: int = 0) -> str:
-        path = {"PATH": f"{self.folder}:{os.environ['PATH']}"}
-        ended = subprocess.run(command, env=path, cwd=self.folder, capture_output=True, text=True)
+    def output(self, *command: str | Path, folder: str = "", status: int = 0) -> str:
+        path, cwd = {"PATH": os.environ["PATH"]}, self.folder / folder
+        ended = subprocess.run(command, env=path, cwd=cwd, capture_output=True, text=True)
         self.assertEqual(ended.returncode, status, ended)
         return ended.stdout + ended.stderr
 
-    def call(self, hook: str, settings: dict[str, str], status: int = 0) -> str:
-        """Calls a hook of the build backend with the config `settings`, and returns its output."""
-        code = "import sys; sys.path[:0] = ['clone/client/python']; import build_backend\n"
-        code += f"build_backend.{hook}('build/wheels', {dict({'build': 'build'}, **settings)})"
-        return self.output(sys.executable, "-c", code, status=status)
+    def call(self, hook: str, project: str = "client/python", status: int = 0, **more: str) -> str:
+        """Calls a hook of the project's build backend, as pip does, and returns its output."""
+        backend = "build_backend" if project == "client/python" else "wheel_backend"
+        arguments = str(self.build / "wheels"), {"build": str(self.build), **more}
+        code = f"import {backend}; {backend}.{hook}{arguments}"
+        return self.output(sys.executable, "-c", code, folder=f"clone/{project}", status=status)
 
-    def installed(self, expression: str, status: int = 0) -> str:
+    def installed(self, expression: str) -> str:
         """Unpacks the built wheels, and returns the value of `expression` after the import."""
         for wheel in self.build.glob("wheels/*.whl"):
             with zipfile.ZipFile(wheel) as archive:
                 archive.extractall(self.folder / "site")
         code = f"import site; site.addsitedir('site'); import weightmesh; print({expression})"
-        return self.output(sys.executable, "-Sc", code, status=status).strip()
+        return self.output(sys.executable, "-Sc", code).strip()
 
-    def test_the_script_packs_both_wheels(self) -> None:
-        self.output(self.clone / "deploy/wheel/build.sh", "--from", "build")
+    def test_both_wheels_run_without_the_sources_and_describe_themselves(self) -> None:
+        self.call("build_wheel")
+        self.call("build_wheel", "deploy/wheel")
         shutil.rmtree(self.clone)
         version = self.installed("weightmesh.version()")
         daemon = self.folder / "site/weightmesh_daemon/bin/weightmeshd"
         daemon.chmod(0o755)
         self.assertIn(version, self.output(daemon, "--version"))
+        for name in "weightmesh_daemon", "weightmesh":
+            info = self.folder / f"site/{name}-{version}.dist-info"
+            self.assertTrue((info / "licenses/LICENSE").exists())
+            metadata = email.message_from_string((info / "METADATA").read_text())
+            self.assertIn("weightmesh run", metadata.get_payload())
+        self.assertIn(f"weightmesh-daemon=={version};", metadata["Requires-Dist"])
 
     def test_an_editable_package_shows_a_change_and_finds_its_library(self) -> None:
-        self.call("build_editable", {})
+        self.call("build_editable")
         with open(self.clone / "client/python/weightmesh/__init__.py", "a") as source:
             source.write("added = version\n")
         self.assertRegex(self.installed("weightmesh.added()"), r"^\d+\.\d+\.\d+$")
 
-    def test_an_import_can_compile_again(self) -> None:
-        self.call("build_editable", {"editable.rebuild": "true"})
-        cmake = self.folder / "cmake"
-        cmake.write_text("#!/bin/sh\necho a semicolon is missing; [ -e mended ]\n")
-        cmake.chmod(0o755)
-        self.assertIn("a semicolon is missing", self.installed("", status=1))
-        (self.folder / "mended").touch()
-        self.installed("weightmesh.version()")
-
-    def test_a_build_that_does_not_fit_is_refused(self) -> None:
-        foreign = "x86_64" if platform.machine() == "aarch64" else "aarch64"
-        self.assertIn("is not for", self.call("build_wheel", {"processor": foreign}, status=1))
-        self.assertIn("build first", self.call("build_wheel", {"build": "clone"}, status=1))
+    def test_a_misspelled_setting_is_refused(self) -> None:
+        self.assertIn("portabel", self.call("build_wheel", status=7, portabel="yes"))
 
 
 if __name__ == "__main__":

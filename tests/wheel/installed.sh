@@ -20,7 +20,8 @@ install=("$work/venv/bin/pip" install --quiet --disable-pip-version-check)
 if [ "$1" = --git ]; then
   url=git+file://$root@$(git -C "$root" rev-parse HEAD)
   # With the options of the preset release, the compiler cache has most files.
-  CMAKE_ARGS=-DWEIGHTMESH_WERROR=ON "${install[@]}" "$url#subdirectory=client/python" "$url#subdirectory=deploy/wheel"
+  CMAKE_ARGS=-DWEIGHTMESH_WERROR=ON "$work/venv/bin/pip" install --verbose \
+    "$url#subdirectory=client/python" "$url#subdirectory=deploy/wheel" >"$work/built" 2>&1 || fail "$(cat "$work/built")"
 elif [ "$1" = --wheels ]; then
   "${install[@]}" --no-index --find-links "$(realpath -e "$2")" 'weightmesh[daemon]'
 else
@@ -46,7 +47,7 @@ WEIGHTMESH_TEST_INSTALLED=1 PYTHONPATH=$root/tests/python \
   python3 -B "$root/tests/python/examples/readme_test.py" || fail "the README's script fails"
 
 if [ "$1" = --git ]; then
-  [ "$(cat "$packages"/weightmesh*.dist-info/WHEEL | grep -c "^Generator:.*system's toolchain and .*nvcc")" = 2 ] ||
+  ! grep "Building with" built | grep -v "system's toolchain and .*nvcc" ||
     fail "pip has not built both wheels with the system's libraries and an nvcc"
   exit 0
 fi

@@ -5,6 +5,7 @@
 #include <algorithm>
 #include <atomic>
 #include <chrono>
+#include <filesystem>
 #include <functional>
 #include <limits>
 #include <string>
@@ -345,8 +346,13 @@ TEST_F(JoinTest, TheResultMayBeLeftOutButNotHalfDeclared) {
             WEIGHTMESH_INVALID);
 }
 
-TEST_F(JoinTest, InBf16ItTakesTheWeightsAsTheyWerePublished) {
+TEST_F(JoinTest, InBf16WithoutADonorItTakesTheWeightsAsTheyWerePublished) {
   options_.wire = WEIGHTMESH_BF16;
+  // So the transfer of the exact weights, which needs a second connection, fails at once.
+  daemon_.on_request = [this](const attach::AttachRequest&) {
+    std::filesystem::remove(daemon_.socket_path());
+    daemon_.Accept();
+  };
   const std::vector<float> representable(52, 1.5f);
   others_ = representable;
   ASSERT_EQ(Join(), WEIGHTMESH_OK) << weightmesh_message(handle_);

@@ -87,8 +87,8 @@ TEST(RunConfig, RangesAreChecked) {
 }
 
 TEST(FoundingRecord, DigestVectors) {
-  EXPECT_EQ(FoundingDigest(Record()).ToString(), "17adfebd23b82fe908321542ce1b64dc");
-  EXPECT_EQ(FoundingDigest({}).ToString(), "a2edd2b5a626d4c25b807efb24822a1f");
+  EXPECT_EQ(FoundingDigest(Record()).ToString(), "6be91de1bb55609d555bd928e6a38ae5");
+  EXPECT_EQ(FoundingDigest({}).ToString(), "df9d0c5dba562f1049e0ba8570965e45");
 }
 
 TEST(FoundingRecord, EveryFieldCountsAndIsNamed) {

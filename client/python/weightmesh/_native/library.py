@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import ctypes
 import functools
+import importlib.util
 import os
-import pathlib
 from typing import Any
 
 from .._base.version import VERSION
@@ -18,8 +18,9 @@ from . import declarations as c
 
 def library_path() -> str:
     """$WEIGHTMESH_LIBRARY, the library in the wheel, or the name of the system's."""
-    in_wheel = pathlib.Path(__file__).parent.with_name("libweightmesh.so")
-    usual = str(in_wheel) if in_wheel.exists() else "libweightmesh.so.1"
+    # The import system finds it also in an editable install, which may then compile it again.
+    in_wheel = importlib.util.find_spec("weightmesh.libweightmesh")
+    usual = (in_wheel and in_wheel.origin) or "libweightmesh.so.1"
     return os.environ.get("WEIGHTMESH_LIBRARY") or usual
 
 
