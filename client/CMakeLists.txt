@@ -214,9 +214,6 @@ install(DIRECTORY python/weightmesh DESTINATION ${WEIGHTMESH_PYTHON_FOLDER} COMP
         FILES_MATCHING PATTERN "*.py" PATTERN py.typed PATTERN __pycache__ EXCLUDE)
 install(FILES $<TARGET_FILE:weightmesh> DESTINATION ${WEIGHTMESH_PYTHON_FOLDER}/weightmesh
         RENAME libweightmesh.so COMPONENT python)
-file(CONFIGURE OUTPUT version.txt CONTENT "${PROJECT_VERSION}\n")
-install(FILES ${CMAKE_CURRENT_BINARY_DIR}/version.txt DESTINATION ${WEIGHTMESH_PYTHON_FOLDER}/weightmesh
-        COMPONENT python)
 if(SKBUILD_PROJECT_NAME STREQUAL weightmesh)
   set_property(TARGET weightmesh PROPERTY SOVERSION)  # a wheel holds no symbolic links
   install(TARGETS weightmesh LIBRARY DESTINATION weightmesh COMPONENT wheel)

@@ -1,3 +1,4 @@
+// `weightmeshctl contact`: one handshake with a daemon, whose outcome the launcher explains.
 #include "daemon/ctl/contact.h"
 
 #include <google/protobuf/struct.pb.h>

@@ -291,10 +291,13 @@ void FakeDaemon::Take(const Command& command) {
     case CommandKind::kCollect:
       if (on_collect(command.round)) Freeze(command.round);
       break;
+    case CommandKind::kMeet:
+      ++page_->meetings;
+      RingTrainer();
+      break;
     case CommandKind::kMixed:
     case CommandKind::kCaughtUp:
     case CommandKind::kAgree:
-    case CommandKind::kMeet:
     case CommandKind::kCopyTaskDone:
     case CommandKind::kPullAgain:
       break;

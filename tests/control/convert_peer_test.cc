@@ -200,7 +200,7 @@ TEST(ConvertPeer, RefusesWrongRunConfigs) {
        {"RunConfig.round_deadline_ms is 9", [](auto* config) { config->set_round_deadline_ms(9); }},
        {"RunConfig.round_deadline_ms is 3600001",
         [](auto* config) { config->set_round_deadline_ms(3600001); }},
-       {"RunConfig.round_deadline_ms is 18446744073709551615",
+       {"must be between 10 and 3600000",
         [](auto* config) { config->set_round_deadline_ms(~uint64_t{0}); }},
        {"RunConfig.replicas_min is 0", [](auto* config) { config->set_replicas_min(0); }},
        {"RunConfig.replicas_min is 4097", [](auto* config) { config->set_replicas_min(4097); }}});

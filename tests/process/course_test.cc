@@ -107,6 +107,26 @@ TEST_F(CourseCallsTest, GivenNumbersSayWhenARoundIsDueAndWhichOuterStepHolds) {
   train("b");
 }
 
+TEST_F(CourseCallsTest, LocalStepsWithoutFragmentsTakeNesterovsOuterStep) {
+  course.local_steps = 10;
+  course.local_steps_from = 0;
+  course.outer_rate = 0.7;
+  course.outer_momentum = 0.5;
+  const auto train = [&](const char* name) {
+    Trainer trainer(*this, name, 2);
+    for (int step = 0; step < 20; ++step) trainer.TakeStep(/*stop=*/0);
+    const std::map<uint64_t, uint64_t> expected = {{1, 10}, {2, 20}};
+    EXPECT_EQ(trainer.step_of_round, expected);
+    // In units of one training step, each change is 10, and the velocity is 10 and then 15.
+    const size_t i = 1500;
+    const double moved = (trainer.values[i] - client::SeededValues(5000, 1)[i]) / trainer.drift[i];
+    EXPECT_NEAR(moved / 1e-4, 0.7 * (10 + 0.5 * 10) + 0.7 * (10 + 0.5 * 15), 0.1);
+    trainer.replica.Leave();
+  };
+  const std::jthread one(train, "a");
+  train("b");
+}
+
 // A *blob* is data that a trainer leaves with its daemon for joiners. ConsensusAt takes the exact
 // average of all replicas that follows the given step.
 TEST_F(CourseCallsTest, WithAutoAReplicaThatJoinsEndsWithTheOther) {
@@ -204,7 +224,9 @@ TEST_F(CourseCallsTest, WithoutADaemonTheLoopEnds) {
 
 TEST_F(CourseCallsTest, WrongCallsAreRefusedAndCountNoStep) {
   course.local_steps = 30;
-  ExpectInvalid([&] { Trainer(*this, "a", 1); }, "options.fragments is 0");
+  options.mode = WEIGHTMESH_OVERLAP;
+  ExpectInvalid([&] { Trainer(*this, "a", 1); }, "lockstep");
+  options.mode = WEIGHTMESH_LOCKSTEP;
   course.local_steps = 0;
   Trainer trainer(*this, "a", 1);
   ExpectInvalid([&] { trainer.replica.Advance({}, 10); }, "weights");

@@ -37,13 +37,10 @@ class Loading(unittest.TestCase):
         shutil.copy(LIBRARY, self.folder / "weightmesh")
         self.assertRegex(self.version(), r"^\d+\.\d+\.\d+$")
 
-    def test_a_library_that_is_older_than_the_package_is_refused(self):
-        old = self.library('const char* weightmesh_version(void) { return "0.0.9"; }')
-        self.assertIn(f"{old} is libweightmesh 0.0.9 and older than the Python package", self.version(old))
-
-    def test_an_installed_package_knows_its_release(self):
-        (self.folder / "weightmesh/version.txt").write_text("999.0.0\n")
-        self.assertIn("older than the Python package (999.0.0)", self.version(LIBRARY))
+    def test_a_library_of_another_release_is_refused(self):
+        for version in "0.0.9", "999.0.0":
+            other = self.library(f'const char* weightmesh_version(void) {{ return "{version}"; }}')
+            self.assertIn(f"{other} is libweightmesh {version}, and the Python package is", self.version(other))
 
     def test_any_other_library_is_refused(self):
         self.assertIn("undefined symbol: weightmesh_version. Install the wheel", self.version(self.library("int x;")))

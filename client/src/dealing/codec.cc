@@ -1,3 +1,4 @@
+// Encodes and decodes the messages of codec.h.
 #include "client/src/dealing/codec.h"
 
 #include <algorithm>

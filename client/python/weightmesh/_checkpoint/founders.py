@@ -39,7 +39,7 @@ Broadcast = Callable[[int, int, Any], Any]
 
 
 class Report(NamedTuple):
-    """What one replica has loaded. It travels as a list, so new fields go at the end."""
+    """What one replica has loaded. It travels as a list."""
 
     holds: int = c.Holding.NOTHING  # where the weights come from
     step: int = 0
@@ -57,10 +57,6 @@ class Report(NamedTuple):
     replica: str = ""
     entered_step: int = 0  # the step that the replica told the daemon, which may differ from `step`
     is_quantized: bool = False  # the weights descend from an 8-bit copy, so exact ones are better
-
-    def encode(self) -> list[object]:
-        """Leaves out `is_quantized` if it is False, because release 0.6 does not know it."""
-        return list(self if self.is_quantized else self[:-1])
 
     def holder(self, run_id: str) -> c.Holder:
         """The same facts as a struct for the library. `run_id` names the present run."""
@@ -125,7 +121,7 @@ def gather(own: Report, count: int, run_id: str, step: int, broadcast: Broadcast
     """
     if count < 2:
         return [own]
-    reports = [Report(*broadcast(0, own.entered_step, own.encode()))]
+    reports = [Report(*broadcast(0, own.entered_step, list(own)))]
     disagrees = _disagrees(reports[0], own, run_id, step)
     while len(reports) < count:
         has_reported = any(each.replica == own.replica for each in reports)
@@ -138,7 +134,7 @@ def gather(own: Report, count: int, run_id: str, step: int, broadcast: Broadcast
             priority = 2  # a founder that disagrees goes first
         else:
             priority = 1
-        found, found_must_report = broadcast(len(reports), priority, [own.encode(), must_report])
+        found, found_must_report = broadcast(len(reports), priority, [list(own), must_report])
         if not found_must_report:
             break
         reports.append(Report(*found))

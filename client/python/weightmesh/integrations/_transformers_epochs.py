@@ -1,7 +1,8 @@
 """EpochLoop: lets a callback decide how many epochs a transformers Trainer runs.
 
-The Trainer fixes that number before its callbacks begin, and then runs
+The Trainer fixes that number before its callbacks begin:
 
+    num_train_epochs, steps_in_epoch, ... = self.set_initial_training_values(...)
     on_train_begin()
     for epoch in range(epochs_trained, num_train_epochs):
         ...
@@ -9,19 +10,51 @@ The Trainer fixes that number before its callbacks begin, and then runs
             break
 
 But a replica learns its step only when it joins the others, in on_train_begin. It needs further
-epochs if its step goes back, and none if the others have finished. No release of transformers has a
-hook for that, so this module assigns to the local variable `num_train_epochs`, as a debugger would.
+epochs if its step goes back, and none if the others have finished. So that public method is made to
+return an EpochCount, which `range` reads only after on_train_begin.
 """
 
 from __future__ import annotations
 
-import ctypes
+import contextlib
 import inspect
 import sys
-from types import FrameType
+from collections.abc import Iterator
 from typing import Any
 
 import transformers
+
+
+class EpochCount(float):
+    """The planned number of epochs. Only as the end of a `range` it stands for `end`."""
+
+    planned: int
+    end: int
+    steps_in_epoch: int
+
+    def __index__(self) -> int:
+        return self.end
+
+    def __format__(self, form: str) -> str:
+        return format(self.planned, form)
+
+
+@contextlib.contextmanager
+def adjustable_epochs(trainer: Any) -> Iterator[None]:
+    """Call Trainer.train within this."""
+    plan = trainer.set_initial_training_values
+
+    def plan_with_count(*arguments: object, **named: object) -> tuple[object, ...]:
+        epochs, steps_in_epoch, *rest = plan(*arguments, **named)
+        count = EpochCount(epochs)
+        count.planned, count.end, count.steps_in_epoch = epochs, epochs, steps_in_epoch
+        return count, steps_in_epoch, *rest
+
+    trainer.set_initial_training_values = plan_with_count
+    try:
+        yield
+    finally:
+        del trainer.set_initial_training_values
 
 
 class EpochLoop:
@@ -34,41 +67,31 @@ class EpochLoop:
     """
 
     def __init__(self) -> None:
-        frame = _trainers_frame()
-        variables = frame.f_locals
-        self.trainer: Any = variables["self"]
-        self._frame: FrameType | None = None
-        self._planned_left = sys.maxsize
-        if "epochs_trained" in variables and "num_train_epochs" in variables:
-            self._frame = frame
-            self._planned_left = variables["num_train_epochs"] - variables["epochs_trained"]
+        self.trainer = _calling_trainer()
+        state = self.trainer.state
+        self._count, self._planned_left = EpochCount(), sys.maxsize
+        if isinstance(count := state.num_train_epochs, EpochCount):
+            self._count, state.num_train_epochs = count, count.planned
+            self._planned_left = count.planned - state.global_step // count.steps_in_epoch
 
     def skip(self) -> None:
         """The Trainer will run no epoch."""
-        self._set_end(0)
+        self._count.end = 0
 
     def lift_limit(self) -> None:
         """The Trainer will run epochs until a callback sets `should_training_stop`."""
-        self._set_end(sys.maxsize)  # as the Trainer does itself for data without a length
+        self._count.end = sys.maxsize  # as the Trainer does itself for data without a length
 
     def count_epoch(self) -> bool:
         """Call it after each epoch. Returns whether the Trainer's own loop would have ended."""
         self._planned_left -= 1
         return self._planned_left <= 0
 
-    def _set_end(self, epoch: int) -> None:
-        frame, self._frame = self._frame, None  # a kept frame would keep the last batch alive
-        if frame is not None:
-            frame.f_locals["num_train_epochs"] = epoch
-            if sys.version_info < (3, 13):  # there f_locals is a copy; see PEP 667
-                ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(frame), ctypes.c_int(0))
 
-
-def _trainers_frame() -> FrameType:
-    """The innermost running method of a Trainer."""
+def _calling_trainer() -> Any:
     frame = inspect.currentframe()
     while frame is not None:
-        if isinstance(frame.f_locals.get("self"), transformers.Trainer):
-            return frame
+        if isinstance(trainer := frame.f_locals.get("self"), transformers.Trainer):
+            return trainer
         frame = frame.f_back
     raise RuntimeError("MeshCallback works only in a transformers.Trainer, or a subclass of it")

@@ -24,7 +24,7 @@ from .._ranks.process_group import world_ranks
 from . import _time_limit
 from ._framework_replica import Settings, check_options
 from ._resume_marker import ResumeMarker, first_rates, scale_rates
-from ._transformers_epochs import EpochLoop
+from ._transformers_epochs import EpochLoop, adjustable_epochs
 from ._transformers_training import Training
 
 __all__ = ["MeshCallback"]
@@ -132,9 +132,10 @@ def _wrap_train() -> None:
         given = dict(zip(names, arguments), **named)
         if not own:
             return train(trainer, *arguments, **named)
-        if given.get("trial") is not None:  # a trial of a hyperparameter search does not resume
-            return own[0]._train_or_abort(functools.partial(train, trainer), given)
-        return own[0]._train(trainer, functools.partial(train, trainer), given)
+        with adjustable_epochs(trainer):
+            if given.get("trial") is not None:  # a trial of a hyperparameter search does not resume
+                return own[0]._train_or_abort(functools.partial(train, trainer), given)
+            return own[0]._train(trainer, functools.partial(train, trainer), given)
 
     transformers.Trainer.train = wrapper  # type: ignore[method-assign,assignment,unused-ignore]
 

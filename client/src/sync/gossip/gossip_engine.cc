@@ -1,3 +1,4 @@
+// GossipEngine's publish and mix, and how a joiner restores what the wire has rounded.
 #include "client/src/sync/gossip/gossip_engine.h"
 
 #include <algorithm>

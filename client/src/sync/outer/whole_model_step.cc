@@ -1,3 +1,4 @@
+// Applies the outer step tensor by tensor. whole_model_step.h has the formula.
 #include "client/src/sync/outer/whole_model_step.h"
 
 #include <algorithm>

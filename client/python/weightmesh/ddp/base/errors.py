@@ -31,7 +31,3 @@ def refuse(cause: str, cure: str) -> NoReturn:
         with contextlib.suppress(SystemExit):
             Refusal.save_model()
     raise Refusal(f"weightmesh: --ddp cannot run this script: {cause} ({CallSite()}). {cure}")
-
-
-def refuse_other_release() -> NoReturn:
-    refuse("another machine has another release of weightmesh", "Install the same on all machines")

@@ -34,7 +34,6 @@ from collections.abc import Iterator, Mapping
 
 from ..base.call_site import CallSite
 from ..base.daemon_client import NONE, Op
-from ..base.errors import refuse_other_release
 from ..base.keys import PIECES_MAX, Key
 from ..base.reports import Progress, Reports, name_ranks
 from . import known_callers, matching
@@ -351,9 +350,6 @@ class Collectives:
         self, own: Header, received: Mapping[int, bytes]
     ) -> tuple[dict[int, Header], dict[int, bytes]]:
         """Returns the headers and the first pieces, or raises if the ranks have diverged."""
-        # A header's first byte is its format, which differs between weightmesh releases.
-        if any(value[0] != matching.FORMAT for value in received.values()):
-            refuse_other_release()
         headers, values = {}, {}
         for rank, value in received.items():
             headers[rank], values[rank] = Header.decode(value)

@@ -16,8 +16,7 @@ import struct
 from typing import NamedTuple
 from collections.abc import Mapping
 
-FORMAT = 2  # the first byte of a header; it is 0 or 1 in release 0.6
-_NUMBERS = struct.Struct("<BQQIf????Q")  # FORMAT, and the fields of Header from `size` on
+_NUMBERS = struct.Struct("<QQIf????Q")  # the fields of Header from `size` on
 
 
 class Header(NamedTuple):
@@ -38,23 +37,21 @@ class Header(NamedTuple):
     def encode(self) -> bytes:
         texts = f"{self.call}\0{self.line}\0".encode(errors="replace")
         _call, _line, *numbers = self
-        return _NUMBERS.pack(FORMAT, *numbers) + texts
+        return _NUMBERS.pack(*numbers) + texts
 
     @staticmethod
     def decode(value: bytes) -> tuple[Header, bytes]:
         """Returns the header, and the data that follows it."""
         call, line, data = value[_NUMBERS.size :].split(b"\0", 2)
-        _format, *numbers = _NUMBERS.unpack_from(value)
-        return Header(call.decode(), line.decode(), *numbers), data
+        return Header(call.decode(), line.decode(), *_NUMBERS.unpack_from(value)), data
 
 
 def _have_uneven_inputs(first: Header, second: Header) -> bool:
     """Whether two ranks at different steps may still be making the same call.
 
     They may if the script uses PyTorch's Join for uneven inputs. Without Join torchrun would hang,
-    but such scripts ran under release 0.6, so a small difference at one line is tolerated. A rank
-    that has missed a periodic call is not: it has made at least twice the steps since the previous
-    one.
+    but here such a script can finish, so a small difference at one line is tolerated. A rank that
+    has missed a periodic call is not: it has made at least twice the steps since the previous one.
     """
     if first.may_be_uneven or second.may_be_uneven:
         return True

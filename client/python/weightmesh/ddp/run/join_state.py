@@ -22,10 +22,9 @@ from collections.abc import Mapping
 from ..._values.encoding import NeedsTransfer, decode, encode
 from ..._values.objects import CodeRestorer, Split
 from ..averaging.replica import RunConfig
-from ..base.errors import refuse, refuse_other_release
+from ..base.errors import refuse
 from ..collectives.agent_client import AgentClient
 from ..collectives.collectives import Recording
-from ..collectives.matching import FORMAT
 from ..files.save_record import StartInfo
 from ..script.loops import Loop, Position
 from .dealing import Dealing
@@ -59,15 +58,12 @@ def write_run_info(
     as_text = _convert(recording, lambda value: base64.b64encode(value).decode())
     options = {"keeps_going": agent.plan.keeps_going, "restarts": agent.plan.restarts}
     for_agent = {"job": start.job, "start": start.start, "sizes": agent.layout.sizes, **options}
-    return json.dumps([FORMAT, config, as_text, for_agent]).encode()
+    return json.dumps([config, as_text, for_agent]).encode()
 
 
 def read_run_info(data: bytes) -> tuple[RunConfig, Recording]:
-    """The inverse of write_run_info. Ends the script if another release has written the data."""
-    version, *parts = json.loads(data)
-    if version != FORMAT:
-        refuse_other_release()
-    config, recording_as_text, *_ = parts
+    """The inverse of write_run_info."""
+    config, recording_as_text, _for_agent = json.loads(data)
     return RunConfig(*config), _convert(recording_as_text, base64.b64decode)
 
 
