@@ -47,7 +47,7 @@ endfunction()
 
 # weightmesh_find_test(<variable> <file>): the path of a file that lies in the current folder, or one below.
 function(weightmesh_find_test variable file)
-  file(GLOB found RELATIVE ${CMAKE_CURRENT_SOURCE_DIR} ${file} */${file})
+  file(GLOB_RECURSE found RELATIVE ${CMAKE_CURRENT_SOURCE_DIR} ${file})
   list(LENGTH found count)
   if(NOT count EQUAL 1)
     message(FATAL_ERROR "${CMAKE_CURRENT_SOURCE_DIR} must have one ${file}, and has ${count}")

@@ -11,29 +11,33 @@ if(NOT cpp_httplib_FOUND)
   add_library(PkgConfig::cpp_httplib ALIAS httplib::httplib)
 endif()
 
-# The files of the page, in the folder page/; index.html is served at "/".
+# The files of the page, in the folder page/; index.html is served at "/". The modules in model/ compute, and touch no element.
 set(page
-  activity.js
   alarm.js
   colours.css
-  condition.js
-  curve.js
   daemon_table.js
   elements.js
   event_list.js
-  health.js
-  histogram.js
   icon.svg
   index.html
   layout.css
   line_chart.js
-  links.js
   machine_table.js
   main.js
-  memory.js
-  mesh.js
-  names.js
-  outcomes.js
+  model/activity.js
+  model/condition.js
+  model/curve.js
+  model/health.js
+  model/histogram.js
+  model/links.js
+  model/memory.js
+  model/mesh.js
+  model/names.js
+  model/outcomes.js
+  model/run_history.js
+  model/scale.js
+  model/units.js
+  model/view.js
   pictures.css
   progress.js
   pulls.js
@@ -45,14 +49,10 @@ set(page
   ring_caption.js
   ring_places.js
   rows.js
-  run_history.js
-  scale.js
   site_table.js
   summary.js
   tables.css
   traffic.js
-  units.js
-  view.js
   watch.js
 )
 

@@ -17,19 +17,19 @@ function(weightmesh_benchmark name)
 endfunction()
 
 weightmesh_benchmark(memory_bench
-  SOURCES memory_bench.cc stream_kernels.cc stream_kernels.h
+  SOURCES library/memory_bench.cc library/stream_kernels.cc library/stream_kernels.h
   LIBRARIES weightmesh_client_objects)
 weightmesh_benchmark(fragment_bench
-  SOURCES fragment_bench.cc stream_kernels.cc stream_kernels.h
+  SOURCES library/fragment_bench.cc library/stream_kernels.cc library/stream_kernels.h
   LIBRARIES weightmesh_client_objects)
 weightmesh_benchmark(global_bench
-  SOURCES global_bench.cc stream_kernels.cc stream_kernels.h
+  SOURCES library/global_bench.cc library/stream_kernels.cc library/stream_kernels.h
   LIBRARIES weightmesh_client_objects)
 # What a user would otherwise run, at its best.
-set_source_files_properties(stream_kernels.cc PROPERTIES COMPILE_OPTIONS $<$<NOT:$<CONFIG:Debug>>:-O3>)
+set_source_files_properties(library/stream_kernels.cc PROPERTIES COMPILE_OPTIONS $<$<NOT:$<CONFIG:Debug>>:-O3>)
 
-weightmesh_benchmark(owner_bench SOURCES owner_bench.cc LIBRARIES weightmesh_client_objects)
-weightmesh_benchmark(protocol_bench SOURCES protocol_bench.cc LIBRARIES weightmesh_client_objects)
+weightmesh_benchmark(owner_bench SOURCES library/owner_bench.cc LIBRARIES weightmesh_client_objects)
+weightmesh_benchmark(protocol_bench SOURCES library/protocol_bench.cc LIBRARIES weightmesh_client_objects)
 weightmesh_benchmark(core_bench SOURCES core_bench.cc LIBRARIES weightmesh_sim)
 weightmesh_benchmark(spot_bench SOURCES spot_bench.cc LIBRARIES weightmesh_sim)
 target_compile_definitions(spot_bench PRIVATE
@@ -71,16 +71,16 @@ target_compile_definitions(mesh_bench PRIVATE
 
 weightmesh_benchmark(process_bench
   SOURCES
-    idle_daemon.cc
-    process_bench.cc
-    process_bench.h
-    process_usage.cc
-    process_usage.h
-    replica_memory.cc
-    replica_pair.cc
-    replica_pair.h
-    round_latency.cc
-    step_overhead.cc
+    process/idle_daemon.cc
+    process/process_bench.cc
+    process/process_bench.h
+    process/process_usage.cc
+    process/process_usage.h
+    process/replica_memory.cc
+    process/replica_pair.cc
+    process/replica_pair.h
+    process/round_latency.cc
+    process/step_overhead.cc
   LIBRARIES weightmesh_process_testing)
 # Its files give the same name to different things.
 set_target_properties(process_bench PROPERTIES UNITY_BUILD OFF)

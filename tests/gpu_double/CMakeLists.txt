@@ -1,19 +1,19 @@
 # The test double of CUDA's driver: a libcuda.so.1 that computes on the host. See README.md.
 set(folder ${CMAKE_BINARY_DIR}/gpu_double)
 add_library(gpu_double SHARED
-  address_space.cc
+  memory/address_space.cc
   calls.cc
   contexts.cc
   copies.cc
-  fault_guard.cc
+  memory/fault_guard.cc
   fibers.cc
-  gpu_memory.cc
-  host_memory.cc
+  memory/gpu_memory.cc
+  memory/host_memory.cc
   kernel_run.cc
   kernels.cc
   modules.cc
-  physical_memory.cc
-  pointer_attributes.cc
+  memory/physical_memory.cc
+  memory/pointer_attributes.cc
   refused_calls.c
   report.cc
   streams.cc

@@ -5,10 +5,10 @@
 #include <cstdio>
 #include <numeric>
 
-#include "tests/gpu_double/address_space.h"
 #include "tests/gpu_double/calls.h"
 #include "tests/gpu_double/counts.h"
-#include "tests/gpu_double/fault_guard.h"
+#include "tests/gpu_double/memory/address_space.h"
+#include "tests/gpu_double/memory/fault_guard.h"
 #include "tests/gpu_double/report.h"
 
 KernelIndex threadIdx;

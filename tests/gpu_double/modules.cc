@@ -3,11 +3,11 @@
 #include <memory>
 #include <vector>
 
-#include "tests/gpu_double/address_space.h"
 #include "tests/gpu_double/calls.h"
 #include "tests/gpu_double/contexts.h"
 #include "tests/gpu_double/kernel_run.h"
 #include "tests/gpu_double/kernels.h"
+#include "tests/gpu_double/memory/address_space.h"
 #include "tests/gpu_double/report.h"
 #include "tests/gpu_double/streams.h"
 

@@ -5,10 +5,10 @@
 #include <cstring>
 #include <thread>
 
-#include "tests/gpu_double/address_space.h"
 #include "tests/gpu_double/calls.h"
 #include "tests/gpu_double/contexts.h"
-#include "tests/gpu_double/gpu_memory.h"
+#include "tests/gpu_double/memory/address_space.h"
+#include "tests/gpu_double/memory/gpu_memory.h"
 #include "tests/gpu_double/report.h"
 #include "tests/gpu_double/streams.h"
 

@@ -20,6 +20,7 @@ from pathlib import Path
 PACKAGE = Path("client/python/weightmesh")
 PRODUCT = "proto", "cuda", "daemon", "client"
 COMPILED = ".c", ".cc", ".cu", ".h", ".hpp"
+SOURCES = *COMPILED, ".js", ".proto", ".py", ".sh"
 FILES_MAX = 30
 
 
@@ -70,7 +71,8 @@ def main() -> int:
     others = (file.relative_to(root) for each in PRODUCT for file in (root / each).rglob("*"))
     compiled = sorted(file for file in others if file.suffix in COMPILED)
     dependencies += [(file, used) for file in compiled for used in included_files(root, file)]
-    sizes = Counter(file.parent for file in files + compiled)
+    sources = (file for each in (*PRODUCT, "deploy", "tests") for file in (root / each).rglob("*"))
+    sizes = Counter(file.parent for file in sources if file.suffix in SOURCES)
     faults = [*cycles(dependencies)]
     faults += [
         f"{x} has {n} source files; divide it by job" for x, n in sizes.items() if n > FILES_MAX

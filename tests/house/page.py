@@ -19,12 +19,17 @@ EXPORT = re.compile(r"^export (?:async )?(?:function|const|class) (\w+)", re.MUL
 complaints = []
 
 
+def imports_of(name, text):
+    folder = pathlib.PurePath(name).parent
+    return [(words, str(folder / module)) for words, module in IMPORT.findall(text)]
+
+
 def check_modules(texts):
     """Every import has its export, every export an import."""
     exports = {(name, word) for name, text in texts.items() for word in EXPORT.findall(text)}
     imports = set()
     for name, text in texts.items():
-        for words, module in IMPORT.findall(text):
+        for words, module in imports_of(name, text):
             for word in re.findall(r"\w+", words):
                 imports.add((module, word))
                 if (module, word) not in exports:
@@ -56,7 +61,7 @@ def check_files(folder, texts):
             continue
         text = texts[name]
         ahead += re.findall(r'(?:href|src)="([^"#]+)"', text) if name.endswith(".html") else []
-        ahead += [module for _, module in IMPORT.findall(text)]
+        ahead += [module for _, module in imports_of(name, text)]
     complaints.extend(f"{name}: nothing refers to it" for name in sorted(set(texts) - reached))
 
 
@@ -68,7 +73,7 @@ def check_embedding(build, texts):
 
 def main():
     folder = pathlib.Path(sys.argv[1]) / "daemon/web/page"
-    texts = {path.name: path.read_text() for path in folder.iterdir()}
+    texts = {str(path.relative_to(folder)): path.read_text() for path in folder.rglob("*.*")}
     check_embedding(folder.parent / "CMakeLists.txt", texts)
     modules = {name: text for name, text in texts.items() if name.endswith(".js")}
     check_files(folder, texts)

@@ -8,7 +8,7 @@
 #include <cstdlib>
 
 #include "tests/gpu_double/gpu.h"
-#include "tests/gpu_double/imported_memory.h"
+#include "tests/gpu_double/memory/imported_memory.h"
 
 namespace weightmesh {
 namespace {

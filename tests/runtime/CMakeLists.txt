@@ -9,7 +9,7 @@ weightmesh_tests(runtime
   CI attach_limits attach_listener attach_policy attach_sequences attach_server blob_fetch data_events
         data_plane executor heartbeat message_reader race registration schema_fetch snapshot_devices timer tracer
         trainer_port
-  SOURCES attach_world.cc LIBRARIES ${mini_mesh} LABELS core)
+  SOURCES attach/attach_world.cc LIBRARIES ${mini_mesh} LABELS core)
 
 weightmesh_tests(runtime_gpu CI gpu_replicas gpu_snapshots SOURCES snapshot_trainer.cc
   LIBRARIES ${mini_mesh} weightmesh_cuda_driver GPU_DOUBLE ENVIRONMENT WEIGHTMESH_GPU_DOUBLE_DEVICES=2)

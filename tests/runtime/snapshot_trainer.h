@@ -12,7 +12,7 @@
 #include "proto/arena_layout.h"
 #include "proto/attach.h"
 #include "proto/control_page.h"
-#include "tests/gpu_double/imported_memory.h"
+#include "tests/gpu_double/memory/imported_memory.h"
 #include "tests/runtime/test_trainer.h"
 
 namespace weightmesh {

@@ -15,13 +15,13 @@ add_library(weightmesh_sim STATIC
   trainers/trainer_first_copy.cc
   trainers/trainer_joining.cc
   trainers/trainer_rounds.cc
-  world/chaos.cc
-  world/chaos_options.cc
+  scripts/chaos.cc
+  scripts/chaos_options.cc
   world/control_plane.cc
   world/data_plane.cc
   world/disturbances.cc
-  world/golden_script.cc
-  world/golden_trace.cc
+  scripts/golden_script.cc
+  scripts/golden_trace.cc
   world/ledger.cc
   world/network.cc
   world/node.cc

@@ -12,7 +12,7 @@
 
 #include "absl/strings/str_cat.h"
 #include "absl/strings/str_split.h"
-#include "tests/sim/world/golden_script.h"
+#include "tests/sim/scripts/golden_script.h"
 #include "tests/testing/paths.h"
 
 namespace weightmesh::sim {

@@ -22,7 +22,7 @@
 #include "tests/sim/check/patience.h"
 #include "tests/sim/check/resurrection.h"
 #include "tests/sim/check/views.h"
-#include "tests/sim/world/chaos.h"
+#include "tests/sim/scripts/chaos.h"
 #include "tests/testing/environment.h"
 
 namespace weightmesh::sim {

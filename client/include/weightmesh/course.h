@@ -114,7 +114,6 @@ typedef struct weightmesh_plan {
   uint64_t wants_record;
   uint64_t advice;  /* after WEIGHTMESH_EVENT_BEFORE_CONSENSUS: a weightmesh_advice */
   char notice[512]; /* not empty: show it to the user */
-  uint64_t is_news; /* not used; always 0 */
 } weightmesh_plan;
 
 /* weightmesh_enter for a replica that follows a course. It sets options.counts_steps, and puts the
@@ -216,10 +215,8 @@ typedef struct weightmesh_event {
   uint64_t has_arrived;    /* 1: the round has mixed something */
   double transfer_seconds; /* for how long the round's data was on its way */
   double train_seconds;    /* from the end of the last call to the beginning of this round */
-  double pass_seconds;     /* not read */
 
-  uint64_t has_loss;            /* 1: weightmesh_course_drive also submits `loss` */
-  double orthogonalize_seconds; /* not read */
+  uint64_t has_loss;  /* 1: weightmesh_course_drive also submits `loss` */
   uint64_t run_steps; /* for STEP: the length of the run, if `stop` is only a stop on the way */
   /* For AFTER_CONSENSUS: weightmesh_agreement.step, and whether the call has succeeded. */
   uint64_t agreed_step;

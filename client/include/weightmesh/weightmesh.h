@@ -126,7 +126,6 @@ typedef struct weightmesh_round {
   double out_of_reach;
   /* With fragments: for how long data of the mixed round was on its way. */
   double transfer_seconds;
-  double orthogonalize_seconds; /* always 0 */
   /* Not NULL: this replica or one of its sources is on a slow link, and takes part in fewer
    * exchanges. For each segment as in `mixed`, 1 if that holds for it. An outer step of the
    * trainer's own should leave those out. */

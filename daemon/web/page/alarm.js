@@ -1,7 +1,7 @@
 // Says aloud when the daemon no longer answers.
 import {find, setText} from './elements.js';
+import {formatClock} from './model/units.js';
 import {Refusal} from './questions.js';
-import {formatClock} from './units.js';
 
 // A shorter silence is no alarm: the daemon may just be restarted.
 const SILENCE_MS_MAX = 3000;

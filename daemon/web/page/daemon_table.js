@@ -1,10 +1,10 @@
 // The table of daemons, grouped by the network path of the link to them.
 import {element, find, setClass, setText} from './elements.js';
-import {median} from './histogram.js';
-import {groupByPath, slowness} from './links.js';
-import {shortId} from './names.js';
+import {median} from './model/histogram.js';
+import {groupByPath, slowness} from './model/links.js';
+import {shortId} from './model/names.js';
+import {formatBytes, formatCount, formatMicroseconds, formatSpan} from './model/units.js';
 import {showRows} from './rows.js';
-import {formatBytes, formatCount, formatMicroseconds, formatSpan} from './units.js';
 
 const CELLS = ['state', 'number', 'number wide', 'number wide', 'number wide', 'number wide'];
 

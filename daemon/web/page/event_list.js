@@ -1,8 +1,8 @@
 // What the daemon has seen, newest first.
 import {element, find} from './elements.js';
-import {shortenIds} from './names.js';
+import {shortenIds} from './model/names.js';
+import {formatClock} from './model/units.js';
 import {showRows} from './rows.js';
-import {formatClock} from './units.js';
 
 function makeEvent({time_ms: timeMs, warning, text}) {
   const time = new Date(Number(timeMs));

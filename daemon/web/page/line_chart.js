@@ -1,7 +1,7 @@
 // Draws curves over rounds or steps into an SVG.
 import {shape} from './elements.js';
-import {scale, ticks} from './scale.js';
-import {formatCount, formatNumber} from './units.js';
+import {scale, ticks} from './model/scale.js';
+import {formatCount, formatNumber} from './model/units.js';
 
 const LEFT = 46;
 const RIGHT = 8;

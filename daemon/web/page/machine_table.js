@@ -5,8 +5,8 @@
 // A *view* is the page's latest data about the run. A *condition* is a word to show, with a *tone*
 // that gives its colour.
 import {element, find, setClass, setText} from './elements.js';
+import {formatMbit, formatNumber, formatShare} from './model/units.js';
 import {showRows} from './rows.js';
-import {formatMbit, formatNumber, formatShare} from './units.js';
 
 // The CSS classes of the cells after the name.
 const CELLS = ['', 'number', 'number wide', 'number', 'number wide', 'number wide'];

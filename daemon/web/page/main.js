@@ -4,6 +4,7 @@ import {showDaemonTable} from './daemon_table.js';
 import {find, setText} from './elements.js';
 import {showEvents} from './event_list.js';
 import {showMachineTable} from './machine_table.js';
+import {Viewer} from './model/view.js';
 import {showProgress} from './progress.js';
 import {showPulls} from './pulls.js';
 import {scrollToReplica, showReplicaList, showReplicaTable} from './replica_table.js';
@@ -12,7 +13,6 @@ import {showRing} from './ring.js';
 import {showSiteTable} from './site_table.js';
 import {showSummary} from './summary.js';
 import {showTraffic} from './traffic.js';
-import {Viewer} from './view.js';
 import {watch} from './watch.js';
 
 const viewer = new Viewer();

@@ -3,7 +3,7 @@
 // RunProgress of progress.proto as JSON, in which 64-bit numbers are strings.
 import {find, setClass, setText} from './elements.js';
 import {drawLines} from './line_chart.js';
-import {formatNumber} from './units.js';
+import {formatNumber} from './model/units.js';
 
 const LOSS_HEIGHT = 260;  // of the chart, in pixels
 

@@ -1,10 +1,10 @@
 // The pulls of this daemon's replicas: a chart of the last minutes, and a table by outcome.
-import {totalOf} from './activity.js';
 import {element, find, setText} from './elements.js';
-import {OUTCOMES} from './outcomes.js';
+import {totalOf} from './model/activity.js';
+import {OUTCOMES} from './model/outcomes.js';
+import {formatCount} from './model/units.js';
 import {drawPullsChart} from './pulls_chart.js';
 import {showRows} from './rows.js';
-import {formatCount} from './units.js';
 
 function showTable(recent, total) {
   // An outcome that has never occurred is only clutter.

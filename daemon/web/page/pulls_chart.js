@@ -1,9 +1,9 @@
 // Draws the pulls of the last minutes: a bar for each few seconds, as high as the pulls a second.
-import {ACTIVITY_MS} from './activity.js';
 import {shape} from './elements.js';
-import {byKind, KINDS} from './outcomes.js';
-import {scale, ticks} from './scale.js';
-import {formatNumber} from './units.js';
+import {ACTIVITY_MS} from './model/activity.js';
+import {byKind, KINDS} from './model/outcomes.js';
+import {scale, ticks} from './model/scale.js';
+import {formatNumber} from './model/units.js';
 
 const PART_MS = 5000;
 const HEIGHT = 190;

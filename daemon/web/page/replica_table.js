@@ -1,7 +1,7 @@
 // The table of replicas. It has the content of the ring, for those who cannot see it.
 import {element, find, setClass, setText} from './elements.js';
+import {formatCount} from './model/units.js';
 import {showRows} from './rows.js';
-import {formatCount} from './units.js';
 
 const ORDER = {
   bad: 0,

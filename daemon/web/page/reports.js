@@ -2,9 +2,9 @@
 // others. Beside them, the means of what all trainers of the run report.
 import {element, find, setText, shape} from './elements.js';
 import {drawLines} from './line_chart.js';
+import {DISTANCE, MEAN} from './model/run_history.js';
+import {formatCounted, formatNumber} from './model/units.js';
 import {showRows} from './rows.js';
-import {DISTANCE, MEAN} from './run_history.js';
-import {formatCounted, formatNumber} from './units.js';
 
 function makeChart({name}) {
   const title =

@@ -1,6 +1,6 @@
 // Draws who pulls from whom: the replicas in a circle, and an arrow from each source to its reader.
 import {find, setText, shape} from './elements.js';
-import {shorten} from './names.js';
+import {shorten} from './model/names.js';
 import {captionOf} from './ring_caption.js';
 import {arc, keepApart, placeRing} from './ring_places.js';
 

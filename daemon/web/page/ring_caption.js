@@ -1,5 +1,5 @@
 // Says in words who pulls from whom.
-import {formatCount} from './units.js';
+import {formatCount} from './model/units.js';
 
 // `replicas`: those in the ring.
 export function captionOf({schedule, run}, replicas, selected) {

@@ -2,9 +2,9 @@
 // uplink, and gossip tries to keep its traffic within the sites. The table has one row for each,
 // with its number of replicas and their traffic. It is hidden if no replica names a site.
 import {element, find, setText} from './elements.js';
-import {compareNames} from './names.js';
+import {compareNames} from './model/names.js';
+import {formatBytes, formatCount} from './model/units.js';
 import {showRows} from './rows.js';
-import {formatBytes, formatCount} from './units.js';
 
 // Sums the replicas by site. All that name none share the site ''. `inView`: the replica takes part
 // in the rounds now. `bytes` has those received from the own site, received from other sites, and

@@ -1,8 +1,8 @@
 // The top of the page: which daemon this is, how the run fares, and the most important figures.
 import {element, find, setText} from './elements.js';
-import {enumWord} from './names.js';
+import {enumWord} from './model/names.js';
+import {formatBytes, formatCount, formatCounted, formatNumber, formatShare, formatSpan} from './model/units.js';
 import {showRows} from './rows.js';
-import {formatBytes, formatCount, formatCounted, formatNumber, formatShare, formatSpan} from './units.js';
 
 function showDaemon({self, uptimeMs}) {
   setText(find('daemon'), `${self.address}, version ${self.version}, up ${formatSpan(uptimeMs)}`);

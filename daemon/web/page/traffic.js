@@ -2,8 +2,8 @@
 // the selected run, and a column for each receiving one. A cell is the darker the higher its rate,
 // so a slow or idle link stands out.
 import {find, setText, shape} from './elements.js';
-import {shorten} from './names.js';
-import {formatMbit} from './units.js';
+import {shorten} from './model/names.js';
+import {formatMbit} from './model/units.js';
 
 // The machines' names stand to the left of the rows. Sizes are in pixels.
 const LABEL_WIDTH = 118;

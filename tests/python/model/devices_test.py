@@ -116,12 +116,20 @@ class Costs(MeshTest):
             saved = simplifier.simplify([phases, phases.conj()], "phases")
             self.assertIsNot(*saved)  # the mock's copies ignore a conjugation
 
-    def test_an_outer_step_waits_once_for_the_gpu(self):
+    def test_an_outer_step_is_the_librarys_work_and_takes_no_memory_of_pytorch(self):
         def work(mesh, model):
-            return work_of_steps(mesh, 2).waits
+            with torch.no_grad():
+                for tensor in model:
+                    tensor += 2
+            with gpus.Work() as work:
+                mesh.step()
+            return work.waits, model[4][0].item()
 
         models = [filled(1, tensors=5) for _ in range(2)]
-        self.assertEqual(self.train(models, work, local_steps=2, local_steps_from=0), [1, 1])
+        before = torch.cuda.memory_allocated()
+        options = {"local_steps": 1, "local_steps_from": 0, "outer_momentum": 0.5, "outer_rate": 1}
+        self.assertEqual(self.train(models, work, **options), [(0, 1 + 2 + 0.5 * 2)] * 2)
+        self.assertEqual(torch.cuda.memory_allocated(), before)
 
     def test_temporary_values_are_smaller_than_a_large_tensor(self):
         self.enterContext(mock.patch.object(pieces, "BATCH_ELEMENTS_MAX", 1 << 13))

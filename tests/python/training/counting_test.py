@@ -169,7 +169,7 @@ class Counting(MeshTest):
         first = Trainer(self, "first", round_deadline_ms=300)
         move_step(first.mesh, 7)
         first.mesh.consensus()  # publishes weights, and the scheduler has not been watched yet
-        first.mesh._replica.share(b'{"id": 1, "step": 0, "state": %s}' % json.dumps(first.mesh._state.dump(False)).encode())
+        first.mesh._replica.share(first.mesh._training.handover.blob({"id": 1, "step": 0}, False))
         late = Trainer(self, "late", round_deadline_ms=300)
         self.assertEqual(late.mesh.steps, 7)
         late.step()

@@ -2,7 +2,7 @@
 #include <algorithm>
 
 #include "absl/strings/str_cat.h"
-#include "tests/sim/world/chaos.h"
+#include "tests/sim/scripts/chaos.h"
 
 namespace weightmesh::sim {
 namespace {

@@ -165,7 +165,7 @@ class Round(Sized):
         ("warning", c_char_p),
         ("mixed", c_void_p),
         ("mixed_count healed", c_uint64),
-        ("out_of_reach transfer_seconds orthogonalize_seconds", c_double),
+        ("out_of_reach transfer_seconds", c_double),
         ("uneven", c_void_p),
     )
 
@@ -227,7 +227,6 @@ class Plan(Sized):
         ("marks", c_uint64 * 6),
         ("is_round_due steps_taken wants_loss wants_record advice", c_uint64),
         ("notice", c_char * 512),
-        ("is_news", c_uint64),
     )
 
 
@@ -244,10 +243,9 @@ class Event(Sized):
          "heard_step", c_uint64),
         ("marks", c_uint64 * 6),
         ("replicas last_round is_warming_up has_arrived", c_uint64),
-        ("transfer_seconds train_seconds pass_seconds", c_double),
-        ("has_loss", c_uint64),
-        ("orthogonalize_seconds", c_double),
-        ("run_steps agreed_step has_agreed local_steps is_from_scratch regime", c_uint64),
+        ("transfer_seconds train_seconds", c_double),
+        ("has_loss run_steps agreed_step has_agreed local_steps is_from_scratch "
+         "regime", c_uint64),
     )
 
 
