@@ -47,6 +47,9 @@ endfunction()
 man_page(weightmeshd 8 "the daemon that shares the weights of training jobs")
 man_page(weightmeshctl 1 "shows a running mesh, steers its jobs, and drains a daemon")
 
+install(DIRECTORY ${CMAKE_SOURCE_DIR}/proto/weightmesh DESTINATION ${CMAKE_INSTALL_DATADIR}/weightmesh/proto
+        COMPONENT daemon FILES_MATCHING PATTERN "*.proto")
+
 set(bash_completions ${CMAKE_INSTALL_DATADIR}/bash-completion/completions)
 install(FILES weightmesh.bash DESTINATION ${bash_completions} RENAME weightmeshd COMPONENT daemon)
 install(FILES weightmesh.bash DESTINATION ${bash_completions} RENAME weightmeshctl COMPONENT daemon)

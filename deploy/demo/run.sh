@@ -28,7 +28,8 @@ if [ "$install" = yes ]; then
   deploy/install_packages.sh "build and run" >&2
 fi
 
-deploy/demo/build.sh weightmeshd weightmeshctl weightmesh_demo letter_trainer
+# With the manual pages, `cmake --install` has all that it needs.
+deploy/demo/build.sh weightmeshd weightmeshctl weightmesh_demo letter_trainer manual_of_weightmeshd manual_of_weightmeshctl
 
 exec "$build/bin/weightmesh_demo" \
   --weightmeshd "$build/bin/weightmeshd" \

@@ -32,6 +32,7 @@ _COMMON: Settings = {
     "cmake.source-dir": str(ROOT),
     "cmake.fresh": "true",  # another toolchain may have used the folder
     "cmake.python-hints": "false",
+    "cmake.define.CMAKE_INSTALL_RPATH_USE_LINK_PATH": "ON",  # for a UCX in a folder of its own
     "cmake.define.CMAKE_UNITY_BUILD": "ON",
     "cmake.define.WEIGHTMESH_BUILD_EXAMPLES": "OFF",
     "cmake.define.WEIGHTMESH_BUILD_TESTS": "OFF",

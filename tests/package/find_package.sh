@@ -15,6 +15,7 @@ cd "$work"
 cmake --install "$build" --prefix "$work/first" >installed.txt
 mv first moved
 [ -z "$(find moved -name '*.service')" ] || { echo "system files have no place in a prefix"; exit 1; }
+protoc --proto_path=moved/share/weightmesh --descriptor_set_out=mesh.pb proto/weightmesh/v1/mesh.proto
 
 cmake -S "$outside" -B project -DCMAKE_PREFIX_PATH="$work/moved" -DCMAKE_BUILD_TYPE=Debug >project.txt ||
   { cat project.txt; exit 1; }
