@@ -201,3 +201,8 @@ if(WEIGHTMESH_BUILD_TESTS)
   enable_testing()
   add_subdirectory(tests)
 endif()
+
+# What the wheel weightmesh-daemon holds (deploy/wheel/pyproject.toml).
+if(SKBUILD_PROJECT_NAME STREQUAL weightmesh_daemon)
+  install(TARGETS weightmeshd weightmeshctl RUNTIME DESTINATION weightmesh_daemon/bin COMPONENT wheel)
+endif()

@@ -11,9 +11,6 @@ find_program(WEIGHTMESH_GZIP gzip REQUIRED)
 mark_as_advanced(WEIGHTMESH_GZIP)
 
 install(TARGETS weightmeshd weightmeshctl RUNTIME COMPONENT daemon)
-if(SKBUILD)
-  install(TARGETS weightmeshd weightmeshctl RUNTIME DESTINATION weightmesh_daemon/bin COMPONENT wheel)
-endif()
 
 # The programs need their compiler's libstdc++. Unless that is the system's, they get a private copy. Linked statically,
 # it would be a second one beside that which gRPC loads.

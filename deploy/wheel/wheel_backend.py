@@ -121,10 +121,12 @@ def _with_first_toolchain(
         try:
             with mock.patch.dict(os.environ, {**toolchain.environment, **parallel}, clear=True):
                 return build(toolchain, {**own, **settings})
-        except (SystemExit, OSError, subprocess.CalledProcessError) as error:
-            if isinstance(error, SystemExit) and error.code != 1:  # no program has failed
+        except SystemExit as error:
+            if error.code != 1:  # a setting is wrong, which no other toolchain mends
                 raise
-            failures.append(f'With {toolchain.name}: see above, after "Building with".')
+            failures.append(f"With {toolchain.name}: CMake has failed, as its output above says")
+        except (OSError, subprocess.CalledProcessError) as error:
+            failures.append(f"With {toolchain.name}: {error}")
     cure = "Mend one of these, or install wheels from another machine (deploy/docs/wheels.md)"
     sys.exit("\n".join(["No toolchain can build the wheel.", *failures, cure]))
 
