@@ -8,7 +8,7 @@ The files in locks/ fix each download by its SHA-256. As a program, which needs 
                                             HOST, or of its compiler for a processor or for cuda
 """
 
-# wheel_backend.py builds the wheels with these packages if the machine's own compiler or libraries do not
+# The wheels are built with these packages if the machine's own compiler or libraries do not
 # do, or if the wheel must be portable. They are installed into a folder called the *prefix*. A
 # *lock* lists the exact files, and the *fetcher* is py-rattler, a client library for conda.
 #

@@ -109,7 +109,7 @@ build_benchmarks() (
   cd "$1" || exit 1
   targets=()
   for benchmark in "${benchmarks[@]}"; do
-    if [ -f "tests/bench/$benchmark.cc" ]; then targets+=("$benchmark"); fi
+    if [ -n "$(find tests/bench -name "$benchmark.cc")" ]; then targets+=("$benchmark"); fi
     # The others measure functions within their own process.
     case "$benchmark" in
       memory_bench|fragment_bench|global_bench|owner_bench|protocol_bench|core_bench|pull_bench|link_bench) ;;
