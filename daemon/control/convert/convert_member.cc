@@ -44,10 +44,10 @@ std::optional<Note> ReadNote(const v1::MemberNote& proto) {
     const Skip skip{weightmesh::Decode<Key>(proto.skip())};
     if (skip.key.IsValid()) return skip;
   } else if (proto.has_decision()) {
-    const auto decision = weightmesh::Decode<Decision>(proto.decision());
+    auto decision = weightmesh::Decode<Decision>(proto.decision());
     if (decision.key.IsValid() && AreNodeRanks(decision.node_ranks)) return decision;
   } else if (proto.has_grant()) {
-    const auto grant = weightmesh::Decode<Grant>(proto.grant());
+    auto grant = weightmesh::Decode<Grant>(proto.grant());
     if (AreNodeRanks(grant.present) && grant.join_info.size() <= kJoinInfoBytesMax) return grant;
   } else if (proto.has_piece()) {
     auto piece = weightmesh::Decode<Piece>(proto.piece());
