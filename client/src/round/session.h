@@ -17,8 +17,8 @@
 #include "client/src/link/command_ring.h"
 #include "client/src/link/daemon_link.h"
 #include "client/src/link/transfer_report.h"
-#include "client/src/round/local_model.h"
 #include "client/src/round/attach.h"
+#include "client/src/round/local_model.h"
 
 namespace weightmesh::client {
 

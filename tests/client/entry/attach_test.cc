@@ -254,7 +254,8 @@ TEST_F(AttachTest, StartTimeoutAndAStoppingDaemonHaveTheirOwnStatus) {
 
 TEST_F(AttachTest, AnotherVersionIsRefusedNamingBoth) {
   EXPECT_EQ(AttachRefused(ReplyCode::kVersion, "this daemon speaks version 7"), WEIGHTMESH_REFUSED);
-  EXPECT_HAS(message(), std::string("version 7, from libweightmesh ") + weightmesh_version() + ". Stop the job");
+  EXPECT_HAS(message(), std::string("version 7, from libweightmesh ") + weightmesh_version() +
+                            ". Stop the job");
   Detach();
   daemon_.on_request = [this](const attach::AttachRequest&) {
     daemon_.Send(MessageType::kAttachReply,

@@ -1,5 +1,5 @@
-// Unit tests for the building blocks of the global model (client/src/sync/global): the quantization of
-// values, which must give equal bits on every CPU, the validation of datagrams, the cutting of a
+// Unit tests for the building blocks of the global model (client/src/sync/global): the quantization
+// of values, which must give equal bits on every CPU, the validation of datagrams, the cutting of a
 // model into segments, and the outer step's orthogonalization.
 //
 // With local_steps="auto", all replicas share a *global model*. Each sends its *update* (its
@@ -17,14 +17,14 @@
 #include <numeric>
 #include <random>
 
+#include "client/src/kernels/code_kernels.h"
+#include "client/src/kernels/kernels.h"
 #include "client/src/sync/global/format/message.h"
 #include "client/src/sync/global/optimizer/orthogonalize.h"
 #include "client/src/sync/global/optimizer/outer_step.h"
 #include "client/src/sync/global/optimizer/vector_math.h"
 #include "client/src/sync/global/protocol/rate_cap.h"
 #include "client/src/sync/global/state/global_model.h"
-#include "client/src/kernels/code_kernels.h"
-#include "client/src/kernels/kernels.h"
 
 namespace weightmesh::client::global {
 namespace {

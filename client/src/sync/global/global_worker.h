@@ -31,9 +31,9 @@
 #include <vector>
 
 #include "client/src/base/unique_fd.h"
+#include "client/src/link/mailbox.h"
 #include "client/src/sync/global/protocol/protocol.h"
 #include "client/src/sync/global/protocol/rate_cap.h"
-#include "client/src/link/mailbox.h"
 #include "client/src/sync/global/reducers.h"
 
 namespace weightmesh::client {

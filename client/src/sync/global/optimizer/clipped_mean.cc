@@ -6,8 +6,8 @@
 #include <algorithm>
 #include <cmath>
 
-#include "client/src/sync/global/optimizer/vector_math.h"
 #include "client/src/kernels/code_kernels.h"
+#include "client/src/sync/global/optimizer/vector_math.h"
 
 namespace weightmesh::client::global {
 namespace {

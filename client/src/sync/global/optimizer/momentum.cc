@@ -19,11 +19,11 @@
 #include <cmath>
 #include <vector>
 
+#include "client/src/kernels/code_kernels.h"
 #include "client/src/sync/global/format/regime.h"
 #include "client/src/sync/global/optimizer/orthogonalize.h"
 #include "client/src/sync/global/optimizer/table_step.h"
 #include "client/src/sync/global/optimizer/vector_math.h"
-#include "client/src/kernels/code_kernels.h"
 
 namespace weightmesh::client::global {
 namespace {

@@ -5,8 +5,8 @@
 // doi 10.1137/090774999), which maps a singular value s to s·(a + b·s²) / (1 + c·s²).
 #include "client/src/sync/global/optimizer/orthogonalize.h"
 
-#include "client/src/sync/global/optimizer/vector_math.h"
 #include "client/src/kernels/code_kernels.h"
+#include "client/src/sync/global/optimizer/vector_math.h"
 
 namespace weightmesh::client::global {
 namespace {

@@ -21,10 +21,10 @@
 #include <span>
 #include <utility>
 
+#include "client/src/kernels/code_kernels.h"
 #include "client/src/sync/global/optimizer/clipped_mean.h"
 #include "client/src/sync/global/optimizer/momentum.h"
 #include "client/src/sync/global/optimizer/vector_math.h"
-#include "client/src/kernels/code_kernels.h"
 
 namespace weightmesh::client::global {
 namespace {

@@ -15,8 +15,8 @@
 #include <optional>
 #include <utility>
 
-#include "client/src/sync/global/optimizer/outer_step.h"
 #include "client/src/guards/same_data_watch.h"
+#include "client/src/sync/global/optimizer/outer_step.h"
 
 namespace weightmesh::client::global {
 

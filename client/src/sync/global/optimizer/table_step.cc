@@ -6,9 +6,9 @@
 #include <cmath>
 #include <vector>
 
+#include "client/src/kernels/code_kernels.h"
 #include "client/src/sync/global/optimizer/orthogonalize.h"
 #include "client/src/sync/global/optimizer/vector_math.h"
-#include "client/src/kernels/code_kernels.h"
 
 namespace weightmesh::client::global {
 namespace {

@@ -28,8 +28,8 @@
 #include <cstdint>
 #include <vector>
 
-#include "client/src/sync/global/protocol/protocol.h"
 #include "client/src/guards/jump_guard.h"
+#include "client/src/sync/global/protocol/protocol.h"
 #include "client/src/sync/global/updater/consensus_window.h"
 #include "client/src/sync/global/updater/load_tracker.h"
 #include "client/src/sync/global/updater/passes.h"
