@@ -18,6 +18,16 @@ class Reads(DdpTest):
         self.assertEqual(self.assert_equal_on(range(4), "ended"), names)
         self.assert_equal_on(range(4), "average")
 
+    def assert_counts_each_update_once(self, script):
+        self.assert_healthy(self.ddp("--local=3", READING, script))
+        self.assertEqual(self.assert_equal_on(range(3), "updates"), [[20, 20]])
+
+    def test_rank_0_evaluates_a_moving_average_before_its_last_update(self):
+        self.assert_counts_each_update_once("evaluates_the_average_before_its_last_update")
+
+    def test_rank_0_evaluates_the_model_before_the_last_update_of_its_moving_average(self):
+        self.assert_counts_each_update_once("evaluates_both_before_the_last_update")
+
     @unittest.skipUnless(HAS_FSDP2, "this PyTorch is too old")
     def test_they_also_work_with_fsdp2_and_compiled_code(self):
         names = "reads_within_compiled_code", "evaluates_a_sharded_moving_average"

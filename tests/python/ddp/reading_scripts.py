@@ -7,6 +7,7 @@ which asserts what it could rely on under torchrun.
 import copy
 import gc
 import sys
+import time
 import weakref
 
 import torch
@@ -150,6 +151,31 @@ def ends_with_a_moving_average():
     train_with_follower(learner, average := copy.deepcopy(learner.net), 20)
     dist.destroy_process_group()
     note("average", digest(average.parameters()))
+
+
+def reads_before_the_last_update(read):
+    """The other ranks have ended by the time that rank 0 reads. Each update must count once."""
+    learner = Learner()
+    counter = copy.deepcopy(learner.net).eval()
+    for each in counter.parameters():
+        each.data.zero_()
+    for step in range(1, 21):
+        learner.train(1)
+        if RANK == 0 and step == 20:
+            time.sleep(0.5)
+            read(learner.net, counter)
+        for each in counter.parameters():
+            each.data.add_(1)
+    dist.destroy_process_group()
+    note("updates", [round(x, 3) for x in counter[2].weight[0, :2].tolist()])
+
+
+def evaluates_the_average_before_its_last_update():
+    reads_before_the_last_update(lambda net, average: average(X))
+
+
+def evaluates_both_before_the_last_update():
+    reads_before_the_last_update(lambda net, average: (net.eval()(X), average(X)))
 
 
 X = torch.ones(1, SIZE)

@@ -122,7 +122,7 @@ class Averager:
         changed = self._equalizer.followers.changed() if followers else {}
         names = [each.name for each in followers if each.name in changed]
         if names and self._agent.nnodes > 1 and not self.voter.has_had_final_average:
-            self.voter.average_followers(names)
+            self.voter.average_followers(names, is_final=access == Access.END)
 
     def on_background_save(self, holds_live_weights: bool) -> None:
         """Notes a save on another thread, which cannot wait for an average.

@@ -109,19 +109,25 @@ class Equalizer:
             self._averaged_swap = key.step, self.watch.sample().digest
         return is_equal
 
-    def average_followers(self, key: Key, votes: dict[int, Vote]) -> None:
-        """Averages the followers that some rank wants, and that all have changed."""
+    def average_followers(self, wanted: list[str], key: Key, votes: dict[int, Vote]) -> None:
+        """Averages those of the `wanted` followers that all ranks have changed."""
         # After a swap, a follower may hold the live weights.
         if any(each.obstacle or each.may_be_swapped for each in votes.values()):
             return
         own = {each.name: each for each in self.followers.all()}
-        wanted = sorted({name for each in votes.values() for name in each.wanted_followers})
         common = [own[x] for x in wanted if all(x in each.followers for each in votes.values())]
         different = [each for each in common if self._differs(each, votes)]
         # If a machine dies during the transfer, the next access tries again.
-        if not different or self._average_modules(different, key, votes):
-            for each in common:
+        if different and not self._average_modules(different, key, votes):
+            return
+        for each in common:
+            # A rank that is ahead has shared a part of an update that another has yet to make. It
+            # must take part in one more average, even if it makes no further update itself.
+            progress = {rank: vote.progress_of(each.name) for rank, vote in votes.items()}
+            if progress[self._agent.rank] == min(progress.values()):
                 each.settle()
+            if each.name not in votes[self._agent.rank].updated_followers:
+                each.expect_update()  # the average is not the script's update
 
     def _differs(self, follower: Follower, votes: dict[int, Vote]) -> bool:
         checksums = {rank: each.followers[follower.name] for rank, each in votes.items()}

@@ -15,6 +15,7 @@ says at which line and step that first happened, so it is equal on all ranks tha
 from __future__ import annotations
 
 import collections
+import contextlib
 import dataclasses
 import math
 import weakref
@@ -31,6 +32,8 @@ from ..script.models import Models, parameters_of, share_memory
 
 # Loads that follow each other within so many steps are the updates of a moving average.
 _UPDATE_STEPS_MAX = 16
+# So many elements show whether a step has updated a follower.
+_PROBED_ELEMENTS = 64
 
 
 @dataclasses.dataclass
@@ -40,8 +43,10 @@ class Follower:
     module: weakref.ref[Module]
     name: str
     positions: list[int]  # of the parameters that match the model's trained ones
+    probed_name: str  # of the last of those, which each update changes, unlike an embedding's rows
     settled_checksum: int = 0  # when it was last found, loaded or averaged
     loaded_step: float = -math.inf
+    _values_before_update: torch.Tensor | None = None
 
     def parameters(self) -> list[torch.Tensor]:
         """Empty if the script has deleted the module, or changed its layers."""
@@ -57,6 +62,22 @@ class Follower:
     def settle(self) -> None:
         """It needs no average until it changes again."""
         self.settled_checksum = self.checksum()
+
+    def expect_update(self) -> None:
+        """Makes `is_updated` false until the next change. It does not wait for a GPU."""
+        self._values_before_update = self._probe().clone()
+
+    def is_updated(self) -> bool:
+        now, before = self._probe(), self._values_before_update
+        return before is not None and not torch.equal(now, before.to(now))
+
+    def _probe(self) -> torch.Tensor:
+        """A few of its values. Empty if the script has deleted the module, or that layer."""
+        if (module := self.module()) is not None:
+            with contextlib.suppress(AttributeError):
+                values = local_part(module.get_parameter(self.probed_name))
+                return values.detach().flatten()[:_PROBED_ELEMENTS]
+        return torch.empty(0)
 
 
 class Followers:
@@ -90,6 +111,11 @@ class Followers:
         """Another model is trained now, so other modules may follow it."""
         self._followers.clear()
         self._unexamined = list(self._seen)
+
+    def on_step_start(self) -> None:
+        self.examine_new()
+        for follower in self._followers.values():
+            follower.expect_update()
 
     def examine_new(self) -> None:
         """Compares the modules that were noted since the last call with the trained models."""
@@ -135,11 +161,16 @@ class Followers:
         checksums = ((each, each.checksum()) for each in self.all())
         return {each.name: now for each, now in checksums if now != each.settled_checksum}
 
+    def updated(self) -> list[str]:
+        """The names of those that the script has changed since its last step began."""
+        return [each.name for each in self.all() if each.is_updated()]
+
     def _add(self, module: Module, positions: list[int]) -> None:
         origin = self._origins[id(module)]
         known = {each.name: each for each in self._followers.values()}.values()
         earlier = collections.Counter(each.name.rpartition(" ")[0] for each in known)[origin]
-        new = Follower(weakref.ref(module), f"{origin} {earlier}", positions)
+        probed_name, _ = list(module.named_parameters())[positions[-1]]
+        new = Follower(weakref.ref(module), f"{origin} {earlier}", positions, probed_name)
         new.settle()
         same = (each for each in known if share_memory(each.parameters(), new.parameters()))
         self._followers[id(module)] = next(same, new)

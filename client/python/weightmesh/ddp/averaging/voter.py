@@ -37,7 +37,9 @@ from .votes import (
     HAS_JUMPED,
     Proposal,
     Vote,
+    awaited_followers,
     by_shard,
+    due_followers,
     find_obstacle,
     find_obstacle_of_shards,
 )
@@ -93,6 +95,8 @@ class Voter:
         self._outcome = _Outcome()  # `_take_part` sets it, also when it runs for an interrupt
         self._wants_buffers = False  # true only during `broadcast_buffers`
         self._wanted_followers: list[str] = []  # likewise during `average_followers`
+        self._wants_final_followers = False
+        self._awaits_followers = False  # the last vote has found a rank that has yet to update one
         self._is_requesting = False  # true while it takes part in the vote on its own request
         self._newest_vote_keys: dict[int, Key] = {}  # by step
         # By step and site: the ranks that have requested an average there.
@@ -170,11 +174,18 @@ class Voter:
         self._request_once(None)
         self._wants_buffers = False
 
-    def average_followers(self, names: list[str]) -> None:
-        """Averages those of these modules that all ranks have, such as an EMA of the model."""
-        self._wanted_followers = names
-        self._hold_once(None)
-        self._wanted_followers = []
+    def average_followers(self, names: list[str], is_final: bool) -> None:
+        """Averages those of these modules that all ranks have, such as an EMA of the model.
+
+        The request that `is_final` is repeated until no rank lacks an update of them.
+        """
+        self._wanted_followers, self._wants_final_followers = names, is_final
+        repeats = True
+        while repeats:
+            self._awaits_followers = False
+            self._hold_once(None)
+            repeats = is_final and self._awaits_followers
+        self._wanted_followers, self._wants_final_followers = [], False
 
     def on_interrupt(self, key: Key) -> None:
         """Takes part in the vote that another rank has begun."""
@@ -249,7 +260,9 @@ class Voter:
             deal_report=self.report_deal(),
             undone=[list(each) for each in self.undone_syncs.report()],
             followers=self._equalizer.followers.changed(),
+            updated_followers=self._equalizer.followers.updated(),
             wanted_followers=self._wanted_followers,
+            wants_final_followers=self._wants_final_followers,
             is_late=self._agent.is_late,
             proposal=self.propose(),
         )
@@ -323,9 +336,10 @@ class Voter:
 
     def _act_on(self, key: Key, votes: dict[int, Vote], request: AverageRequest | None) -> str:
         """Averages unless the votes show an obstacle. Returns that obstacle, or ""."""
+        self._awaits_followers = bool(awaited_followers(votes))
         # The keys of a vote suffice for one average, so all other requests must be repeated.
-        if any(each.wanted_followers for each in votes.values()):
-            self._equalizer.average_followers(key, votes)
+        if due := due_followers(votes):
+            self._equalizer.average_followers(due, key, votes)
             return _POSTPONED
         if all(each.site is None for each in votes.values()):  # nobody has requested an average
             # After a reset on all ranks they average anyway. Otherwise a background sync might

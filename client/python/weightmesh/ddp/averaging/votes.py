@@ -150,13 +150,26 @@ class Vote(NamedTuple):
     deal_report: str = ""  # dealing.py
     undone: list[list[float]] = []  # undone_syncs.py
     followers: dict[str, int] = {}  # the checksums of the changed ones, by name (followers.py)
+    updated_followers: list[str] = []  # the names of those that its present step has changed
     wanted_followers: list[str] = []  # the names of those that it needs averaged
+    wants_final_followers: bool = False  # it needs them because its training has ended
     is_late: bool = False  # its machine has joined after the training began
     proposal: Proposal = Proposal()
 
     @property
     def may_be_swapped(self) -> bool:
         return self.edit.may_be_swap(self.last_edit, self.last_move)
+
+    @property
+    def goes_on_after_request(self) -> bool:
+        """Whether it waits for an average after which its script goes on."""
+        if self.wanted_followers:
+            return not self.wants_final_followers
+        return not self.is_final and (self.site is not None or self.has_other_request)
+
+    def progress_of(self, follower: str) -> tuple[int, bool]:
+        """Orders the ranks by how many of that follower's updates they have made."""
+        return self.step, follower in self.updated_followers
 
     def encode(self) -> bytes:
         return json.dumps(self, separators=(",", ":")).encode()
@@ -240,6 +253,34 @@ def _common_edit(votes: Mapping[int, Vote], step: int) -> Edit:
         # No rank has live weights, so it does not matter whose swap leads back more clearly.
         common = common._replace(backward_share=max(x.edit.backward_share for x in votes.values()))
     return common
+
+
+def awaited_followers(votes: Mapping[int, Vote]) -> set[str]:
+    """The followers whose last average must wait, because a rank has yet to update them.
+
+    Rank 0 may evaluate its moving average before the last update, which the others have made. If
+    those left now, no average would follow that update.
+    """
+    requesters = [each for each in votes.values() if each.goes_on_after_request]
+    return {
+        name
+        for ending in votes.values()
+        if ending.wants_final_followers
+        for name in ending.wanted_followers
+        if any(each.progress_of(name) < ending.progress_of(name) for each in requesters)
+    }
+
+
+def due_followers(votes: Mapping[int, Vote]) -> list[str]:
+    """The followers that this vote averages, if they differ."""
+    awaited = awaited_followers(votes)
+    due = {
+        name
+        for each in votes.values()
+        for name in each.wanted_followers
+        if not (each.wants_final_followers and name in awaited)
+    }
+    return sorted(due)
 
 
 def by_shard(values: Mapping[int, T], shards: int) -> list[dict[int, T]]:

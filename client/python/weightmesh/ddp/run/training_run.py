@@ -95,7 +95,7 @@ class TrainingRun:
         Returns False if this rank alone calls the model, so that no step begins.
         """
         self.refuse_undone_syncs(self._passes.step)
-        self._followers.examine_new()
+        self._followers.on_step_start()
         watch = self.watch
         # Examines the edit that the weights had when the last update began.
         watch.check_last_update()
