@@ -92,7 +92,7 @@ class Fleet(FleetTest):
         self.await_note(launches[1], 1, "step", len(self.notes(1, "step")) + 3)
 
     def test_machines_may_have_different_numbers_of_ranks(self):
-        self.machines, variables = 3, {"STEPS": "60", "HABITS": "has_own_goal"}
+        self.machines, variables = 3, {"STEPS": "60", "HABITS": "has_own_slope"}
         launches = [
             self.begin(k, f"--nproc-per-node={size}", f"--node-rank={k}", **variables)
             for k, size in enumerate((1, 2, 1))
@@ -102,9 +102,9 @@ class Fleet(FleetTest):
         self.assertEqual([self.notes(k, "place") for k in range(3)], [[[0, 4]], [[1, 4]], [[3, 4]]])
         self.assertEqual(self.assert_equal_on(range(3), "ranks"), [0b1111])
         (mean,) = self.assert_equal_on(range(3), "delivered")
-        self.assertAlmostEqual(
-            mean, (0 + 1 + 1 + 4) / 4, delta=0.06, msg="each rank counts equally"
-        )
+        # The script's SGD has a rate of 0.01 and a momentum of 0.1.
+        slope = mean / sum(0.01 * (1 - 0.1**step) / 0.9 for step in range(1, 61))
+        self.assertAlmostEqual(slope, (1 + 2 + 2 + 5) / 4, delta=0.01, msg="ranks count equally")
 
     def test_new_machines_count_on_from_a_checkpoint_on_a_volume(self):
         self.out = str(self.folder / "volume")

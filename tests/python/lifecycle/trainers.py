@@ -51,8 +51,9 @@ class Net(torch.nn.Module):
         time.sleep(0.03)
         while self.step() == STEPS - 1 and (NOTES / "hold").exists():
             time.sleep(0.03)
-        if "has_own_goal" in HABITS:
-            return {"loss": 10 * (self.weight - int(MACHINE) ** 2).square().sum()}
+        # Parallel updates get their plain mean, so the result does not depend on the syncs' timing.
+        if "has_own_slope" in HABITS:
+            return {"loss": -(1 + int(MACHINE) ** 2) * self.weight.sum()}
         return {"loss": -(self.weight * (1 + torch.randn(64, generator=self.noise))).sum()}
 
 
@@ -194,7 +195,7 @@ def with_plain(net):
             note("saved", step)
     dist.all_reduce(ranks := torch.tensor(1 << dist.get_rank()))
     note("ranks", ranks.item())
-    if "has_own_goal" in HABITS:
+    if "has_own_slope" in HABITS:
         note("delivered", net.eval()()["loss"].item())
     dist.destroy_process_group()
 
