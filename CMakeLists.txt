@@ -114,8 +114,13 @@ find_program(WEIGHTMESH_CCACHE ccache)
 mark_as_advanced(WEIGHTMESH_CCACHE)
 if(WEIGHTMESH_QUICK_BUILD AND WEIGHTMESH_CCACHE
    AND (NOT CMAKE_CXX_COMPILER_LAUNCHER OR CMAKE_CXX_COMPILER_LAUNCHER STREQUAL "ccache"))
+  # ccache cannot tell that `c++` is g++. It would then refuse each precompiled header of another build folder.
+  set(ccache_compiler auto)
+  if(CMAKE_CXX_COMPILER_ID STREQUAL "GNU")
+    set(ccache_compiler gcc)
+  endif()
   set(ccache_launcher
-      ${CMAKE_COMMAND} -E env CCACHE_BASEDIR=${CMAKE_SOURCE_DIR} CCACHE_NOHASHDIR=1
+      ${CMAKE_COMMAND} -E env CCACHE_BASEDIR=${CMAKE_SOURCE_DIR} CCACHE_NOHASHDIR=1 CCACHE_COMPILERTYPE=${ccache_compiler}
       CCACHE_DEPEND=1 CCACHE_INODECACHE=1  # a miss needs no second run of the preprocessor
       CCACHE_SLOPPINESS=pch_defines,time_macros,include_file_mtime,include_file_ctime
       ${WEIGHTMESH_CCACHE})
