@@ -119,6 +119,7 @@ class Agent:
         self._ranks = WorkerGroup()
         self._after_ranks = contextlib.ExitStack()  # clean-up that must wait for the ranks' exit
         self._ending_signal = 0  # the signal that is ending the agent, or 0
+        self._is_cut_short = False  # that signal came while the script was running
         self._is_evicted = False  # an operator has evicted this machine, and it is the job's last
         self._folder = ""  # the temporary folder of the present start
         self._checkpoints = CheckpointCopy(command, lambda: self._poll([], 0))
@@ -139,6 +140,10 @@ class Agent:
                 self._ranks = WorkerGroup()
         except _Ended as ended:
             code: int = ended.args[0]
+            # With --socket there is no launcher, and Kubernetes reads this code. It would not
+            # replace an evicted pod whose script has caught SIGTERM and exited with 0.
+            if self._is_cut_short and trainer_events.FOLDER_VARIABLE not in os.environ:
+                code = code or -self._ending_signal
             return code if code >= 0 else 128 - code  # a signal N gives 128 + N, as in a shell
         if not (self._ending_signal or trainer_events.has_happened(trainer_events.PREEMPTED)):
             self._checkpoints.mark_finished()
@@ -311,6 +316,7 @@ class Agent:
             return
         if number not in (signal.SIGUSR1, signal.SIGUSR2):
             self._ending_signal = number
+            self._is_cut_short |= not self._ranks.is_done
         with contextlib.suppress(OSError):
             if self._ranks:
                 # The ranks pass this flag on, so that all machines learn why the script ends.
