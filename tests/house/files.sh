@@ -35,7 +35,10 @@ done < <(find proto daemon client cuda deploy tests CMakeLists.txt -type f \
 
 # A test that its folder's CMakeLists.txt does not name would never run. tests/run.sh runs those left out here.
 for file in tests/*/*_test.{cc,py} tests/{client,core}/*/*_test.cc tests/python/*/*_test.py; do
-  case "$file" in tests/arm/* | tests/rdma/* | tests/kubernetes/* | tests/gate/clang_tidy_test.py) continue ;; esac
+  case "$file" in
+    tests/arm/* | tests/rdma/* | tests/gate/clang_tidy_test.py) continue ;;
+    tests/kubernetes/chart_test.py | tests/kubernetes/kubelet_test.py) continue ;;
+  esac
   name=$(basename "$file")
   grep -v '^ *#' "$(cut -d/ -f1,2 <<<"$file")/CMakeLists.txt" | grep -E "[ (]${name%_test.*}(_test\.cc)?([ )]|\$)" >/dev/null ||
     complain "$file: give it a tier in CMakeLists.txt"

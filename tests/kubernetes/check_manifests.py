@@ -1,25 +1,25 @@
-"""Checks the manifests without a cluster: schemas of the given versions of Kubernetes, and one daemon for all.
+"""Checks the manifests without a cluster: schemas of the given versions of Kubernetes, and harmful settings.
 
-Usage: check_manifests.py OUT VERSION...   writes each kustomization into the folder OUT as one file
+Usage: check_manifests.py OUT VERSION...   writes each kustomization, and releases of the chart, into the folder OUT
 """
 
 import pathlib
 import sys
 
-import kubernetes_validate
 import yaml
 
+import releases
+from controllers import jobs_of
 from manifests import combine, expand, pods_of, render
+from schemas import schema_faults
 
 FOLDER = pathlib.Path(__file__).resolve().parents[2] / "deploy/kubernetes"
 KUSTOMIZATIONS = ["overlays/tcp", "overlays/tls", "overlays/ipv6", "overlays/rdma", "overlays/gpu", "overlays/sites",
-                  "sidecar", "trainers", "pytorch"]
+                  "sidecar", "trainers", "pytorch", "ddp/job", "ddp/jobset", "ddp/runtime"]
 # The components that the manual offers for both layouts.
 COMPONENTS = ["tls", "metrics", "ipv6", "sites"]
 # What may differ between the daemon of a DaemonSet and that of a sidecar.
 OWN = ["resources", "restartPolicy"]
-# Its objects have no schema here.
-FOREIGN = "cert-manager.io/"
 # These are in no namespace.
 GLOBAL = ["Namespace", "PriorityClass"]
 
@@ -43,7 +43,7 @@ def daemon_set_faults(objects):
         words = [expand(argument, environment) for argument in daemon["args"]] + list(environment.values())
         if any("$(" in word for word in words):
             yield "a variable is used before it is set; a patch may have changed their order"
-        if pod.spec.get("hostNetwork") and f"--http={pod.ip}:7475" not in words:
+        if pod.spec.get("hostNetwork") and not {f"--http={pod.ip}:7475", f"--http=[{pod.ip}]:7475"} & {*words}:
             yield "HTTP is open on all networks of the node"
         has_rdma = any(name.startswith("rdma/") for name in daemon["resources"]["limits"])
         if has_rdma and not any(word.startswith("--device=") for word in words):
@@ -81,6 +81,9 @@ def main():
     out, versions = pathlib.Path(sys.argv[1]), sys.argv[2:]
     out.mkdir(parents=True, exist_ok=True)
     objects = {name: render(FOLDER / name) for name in KUSTOMIZATIONS}
+    objects["ddp/trainjob"] = render(FOLDER / "ddp/trainjob") + objects["ddp/runtime"]
+    objects["chart"] = releases.template()
+    objects["chart+everything"] = releases.template(*releases.EVERYTHING)
     faults = []
     for component in COMPONENTS:
         both = {f"{layout}+{component}": combine(FOLDER, layout, component) for layout in ("overlays/tcp", "sidecar")}
@@ -93,17 +96,10 @@ def main():
                 faults.append(f"{name}: its objects are in several namespaces")
     for name, entries in objects.items():
         (out / f"{name.replace('/', '-')}.yaml").write_text(yaml.safe_dump_all(entries))
-        faults += [f"{name}: {fault}" for fault in (*daemon_set_faults(entries), *job_faults(entries))]
-        for entry in entries:
-            if entry["apiVersion"].startswith(FOREIGN):
-                continue
-            for version in versions:
-                try:
-                    kubernetes_validate.validate(entry, version, strict=True)
-                except kubernetes_validate.ValidationError as fault:
-                    faults.append(f"{name}, {entry['kind']}, Kubernetes {version}: {fault.message}")
-    if daemon_of(objects["overlays/tcp"]) != daemon_of(objects["sidecar"]):
-        faults.append("the containers weightmeshd of daemonset/ and sidecar/ differ: change both")
+        jobs = jobs_of(entries)
+        found = [*daemon_set_faults(entries), *job_faults(jobs)]
+        found += [fault for entry in entries + jobs for fault in schema_faults(entry, versions)]
+        faults += [f"{name}: {fault}" for fault in dict.fromkeys(found)]
     print("\n".join(faults))
     print(f"{sum(map(len, objects.values()))} objects, Kubernetes {', '.join(versions)}: {len(faults)} faults")
     sys.exit(bool(faults))

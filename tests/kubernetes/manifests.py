@@ -6,6 +6,7 @@ import re
 import shutil
 import subprocess
 import tempfile
+import uuid
 
 import yaml
 
@@ -18,12 +19,13 @@ def render(folder):
     return [entry for entry in yaml.safe_load_all(told.stdout) if entry]
 
 
-def combine(folder, layout, component):
-    """The objects of a user's own kustomization, which adds a component to one in `folder`."""
+def combine(folder, layout, *components):
+    """The objects of a user's own kustomization, which adds components to one in `folder`."""
     with tempfile.TemporaryDirectory() as scratch:
         own = pathlib.Path(shutil.copytree(folder, f"{scratch}/kubernetes"), "own")
         own.mkdir()
-        (own / "kustomization.yaml").write_text(f"resources: [../{layout}]\ncomponents: [../{component}]\n")
+        added = ", ".join(f"../{each}" for each in components)
+        (own / "kustomization.yaml").write_text(f"resources: [../{layout}]\ncomponents: [{added}]\n")
         return render(own)
 
 
@@ -75,9 +77,19 @@ def pods_of(objects, nodes):
         if entry["kind"] == "DaemonSet":
             pods += [Pod(f"{name}-node{node}", node, spec["template"]) for node in range(nodes)]
         elif entry["kind"] == "Job":
-            pods += [Pod(f"{name}-{index}", index % nodes, spec["template"], {COMPLETION_INDEX: str(index)})
-                     for index in range(spec["completions"])]
+            uid = str(uuid.uuid4())
+            pods += [job_pod(entry, uid, index, index % nodes) for index in range(spec["completions"])]
     return pods
+
+
+def job_pod(job, uid, index, node):
+    """A pod of an indexed Job, with the labels and the variable that the Job's controller adds."""
+    name = job["metadata"]["name"]
+    pod = Pod(f"{name}-{index}", node, job["spec"]["template"], {COMPLETION_INDEX: str(index)})
+    pod.labels = {**pod.labels, "batch.kubernetes.io/job-name": name, "batch.kubernetes.io/controller-uid": uid}
+    for container in pod.spec["containers"]:
+        container.setdefault("env", []).append({"name": "JOB_COMPLETION_INDEX", "value": str(index)})
+    return pod
 
 
 def matches(selector, labels):

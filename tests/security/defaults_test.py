@@ -177,6 +177,7 @@ class Kubernetes(DefaultsTest):
     def start_pods(self, objects, ip_of=address, more=()):
         self.token = secrets.token_hex(32)
         self.certificates = PodCertificates(self.folder)
+        self.node_folders = {}
         self.name_hosts({ip_of(machine): "weightmesh" for machine in (0, 1)})
         pods = manifests.pods_of(objects, nodes=2)[:2]
         for machine, pod in enumerate(pods):
@@ -197,9 +198,16 @@ class Kubernetes(DefaultsTest):
         variables = {name: mounted(text) for name, text in pod.environment(container).items()}
         words = [mounted(manifests.expand(each, variables)) for each in container["args"]]
         words = [each for each in words if not each.startswith("--device=")]  # there is no card
-        daemon = self.daemon(Place(machine, "container"), *words, *more, **variables)
+        place = Place(machine, "container")
+        daemon = self.daemon(place, *words, *more, state=self.state_volume(pod, place), **variables)
         daemon.variables = variables
         return daemon
+
+    def state_volume(self, pod, place):
+        """A new folder, unless the volume is a folder of the node."""
+        (volume,) = (each for each in pod.spec["volumes"] if each["name"] == "state")
+        folder = self.home(place)
+        return self.node_folders.setdefault(pod.node, folder) if "hostPath" in volume else folder
 
     def secret_volume(self, pod):
         """The folder with the pod's token or certificate, as the cluster would mount it."""
@@ -257,6 +265,18 @@ class Kubernetes(DefaultsTest):
         first, _ = self.start_pods(manifests.combine(KUBERNETES, "overlays/tcp", "metrics"))
         self.assertIn("private-run", self.get(OTHER_MACHINE, f"{address(0)}:7475", "/metrics")[1])
         self.assertEqual(self.ctl(OTHER_MACHINE, f"--daemon={first.address}", "drain").wait(), 1)
+
+    def test_a_new_pod_does_not_escape_the_eviction_of_its_node(self):
+        objects = manifests.render(KUBERNETES / "overlays/tcp")
+        first, second = self.start_pods(objects)
+        evict = self.ctl(first.place, "evict", second.address, **first.variables)
+        self.assertEqual(evict.wait(), 0, evict)
+        second.kill()
+        pod = manifests.pods_of(objects, nodes=2)[1]
+        pod.ip = address(2)
+        new = self.start_pod(2, pod, more=())
+        readiness = lambda: self.get(OTHER_MACHINE, f"{pod.ip}:7475", "/readyz")[1]  # noqa: E731
+        eventually(lambda: "evict" in readiness(), lambda: readiness() + new.errors())
 
     def test_the_capture_does_show_weights_that_are_not_encrypted(self):
         objects = manifests.render(KUBERNETES / "overlays/tcp")

@@ -123,11 +123,11 @@ class SharedMachines(DaemonTest):
         self.assertEqual(launch.wait(), 0, launch)
         return launch.output()
 
-    def daemon(self, place, *options, **variables):
+    def daemon(self, place, *options, state=None, **variables):
         """Starts weightmeshd in a new folder, and sets its `socket`, `address` and `place`."""
         folder = self.home(place)
         socket = folder / "attach.sock"
-        own = f"--state-directory={folder}/state", f"--attach-socket={socket}"
+        own = f"--state-directory={state or folder}/state", f"--attach-socket={socket}"
         daemon = self.start(place, self.bin / "weightmeshd", *options, *own, **variables)
         daemon.address = daemon.says(r" serves at (\S+);")[1]
         daemon.socket, daemon.place = socket, place

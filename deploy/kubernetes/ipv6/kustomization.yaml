@@ -1,36 +1,19 @@
-# For pods whose first address is IPv6. Such an address needs brackets before a port.
+# deploy/helm/generate.py writes this file from the templates in deploy/helm.
+# For pods whose first address is IPv6.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 patches:
-  - target: {kind: DaemonSet}
+  - target: {kind: DaemonSet, name: weightmesh}
     patch: |
-      apiVersion: apps/v1
-      kind: DaemonSet
-      metadata: {name: any}
-      spec:
-        template:
-          spec:
-            containers:
-              - name: weightmeshd
-                env:
-                  - name: POD_IP  # stays first, because the next variable uses it
-                  - name: POD_HOST
-                    value: "[$(POD_IP)]"
-                  - name: HTTP_HOST
-                    value: "[::]"
+      - {op: test, path: /spec/template/spec/containers/0/name, value: weightmeshd}
+      - {op: test, path: /spec/template/spec/containers/0/env/2/name, value: POD_HOST}
+      - {op: replace, path: /spec/template/spec/containers/0/env/2/value, value: '[$(POD_IP)]'}
+      - {op: test, path: /spec/template/spec/containers/0/env/3/name, value: HTTP_HOST}
+      - {op: replace, path: /spec/template/spec/containers/0/env/3/value, value: '[::]'}
   - target: {kind: Job}
     patch: |
-      apiVersion: batch/v1
-      kind: Job
-      metadata: {name: any}
-      spec:
-        template:
-          spec:
-            initContainers:
-              - name: weightmeshd
-                env:
-                  - name: POD_IP  # stays first, because the next variable uses it
-                  - name: POD_HOST
-                    value: "[$(POD_IP)]"
-                  - name: HTTP_HOST
-                    value: "[::]"
+      - {op: test, path: /spec/template/spec/initContainers/0/name, value: weightmeshd}
+      - {op: test, path: /spec/template/spec/initContainers/0/env/2/name, value: POD_HOST}
+      - {op: replace, path: /spec/template/spec/initContainers/0/env/2/value, value: '[$(POD_IP)]'}
+      - {op: test, path: /spec/template/spec/initContainers/0/env/3/name, value: HTTP_HOST}
+      - {op: replace, path: /spec/template/spec/initContainers/0/env/3/value, value: '[::]'}

@@ -1,8 +1,10 @@
-# Who reaches the pods of a mesh: other daemons, and Prometheus in the namespace `monitoring`. Nobody else.
+# deploy/helm/generate.py writes this file from the templates in deploy/helm.
+# Only the pods that are listed here reach the pods of a mesh.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
   name: weightmesh
+  namespace: "weightmesh"
 spec:
   podSelector:
     matchLabels: {app.kubernetes.io/part-of: weightmesh}
@@ -15,6 +17,7 @@ spec:
         - {port: 7473}  # calls and weights between daemons
     - from:
         - namespaceSelector:
-            matchLabels: {kubernetes.io/metadata.name: monitoring}
+            matchLabels:
+              kubernetes.io/metadata.name: monitoring
       ports:
-        - {port: 7475}  # metrics, with the component `metrics`
+        - {port: 7475}  # the metrics and the page, if they are open

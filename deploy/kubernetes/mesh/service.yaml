@@ -1,11 +1,14 @@
+# deploy/helm/generate.py writes this file from the templates in deploy/helm.
 # The seed: this name stands for the addresses of all daemons, also of those that are not ready yet.
 apiVersion: v1
 kind: Service
 metadata:
   name: weightmesh
+  namespace: "weightmesh"
 spec:
   clusterIP: None
   publishNotReadyAddresses: true
   selector: {app.kubernetes.io/name: weightmesh}
   ports:
     - {name: control, port: 7473}
+    - {name: http, port: 7475}

@@ -1,13 +1,14 @@
+# deploy/helm/generate.py writes this file from the templates in deploy/helm.
 # Four replicas run train.py. They need no network: the daemon of their node has it.
 apiVersion: batch/v1
 kind: Job
 metadata:
   name: spirals
 spec:
-  completionMode: Indexed
   completions: 4
   parallelism: 4
-  # A pod that fails is replaced, and joins the run again. The other pods train on.
+  completionMode: Indexed
+  # A pod that fails is replaced, and joins the job again. A plain backoffLimit would end all pods.
   backoffLimitPerIndex: 6
   podFailurePolicy:
     rules:
@@ -16,7 +17,7 @@ spec:
         onPodConditions: [{type: DisruptionTarget, status: "True"}]
       # An operator has stopped the job, so the pod must not resume it.
       - action: FailIndex
-        onExitCodes: {operator: In, values: [80]}
+        onExitCodes: {containerName: trainer, operator: In, values: [80]}
   template:
     metadata:
       labels:
@@ -25,21 +26,22 @@ spec:
     spec:
       automountServiceAccountToken: false
       restartPolicy: Never
-      terminationGracePeriodSeconds: 120  # for one step and the checkpoint
       tolerations:
         - {key: nvidia.com/gpu, operator: Exists, effect: NoSchedule}
-      # Only nodes that have a daemon.
+      # Only nodes that have a daemon, which may be in another namespace.
       affinity:
         podAffinity:
           requiredDuringSchedulingIgnoredDuringExecution:
             - topologyKey: kubernetes.io/hostname
+              namespaceSelector: {}
               labelSelector:
-                matchLabels: {app.kubernetes.io/name: weightmesh}
-      # Spreads the replicas over the nodes.
+                matchLabels: {app.kubernetes.io/name: weightmesh, app.kubernetes.io/component: node-daemon}
+      # Spreads the pods of one Job over the nodes.
       topologySpreadConstraints:
         - maxSkew: 1
           topologyKey: kubernetes.io/hostname
           whenUnsatisfiable: ScheduleAnyway
+          matchLabelKeys: [batch.kubernetes.io/controller-uid]
           labelSelector:
             matchLabels: {app.kubernetes.io/name: spirals}
       securityContext:
@@ -48,18 +50,25 @@ spec:
         runAsGroup: 10001
         supplementalGroups: [65532]  # may attach to the daemon
         seccompProfile: {type: RuntimeDefault}
+      terminationGracePeriodSeconds: 120  # for one step and a checkpoint
       containers:
         - name: trainer
           image: weightmesh-pytorch
           imagePullPolicy: Always
           command: [python3, /job/train.py]
+          workingDir: /checkpoints
           env:
-            # The replica's name is that of its host, the pod. The run's name is new for each Job.
-            - name: WEIGHTMESH_RUN_ID
+            # The run's name is the same in all pods of a Job, and new for each Job.
+            - name: JOB_NAME
+              valueFrom: {fieldRef: {fieldPath: "metadata.labels['batch.kubernetes.io/job-name']"}}
+            - name: JOB_UID
               valueFrom: {fieldRef: {fieldPath: "metadata.labels['batch.kubernetes.io/controller-uid']"}}
+            - {name: WEIGHTMESH_RUN_ID, value: $(JOB_NAME)-$(JOB_UID)}
+            # PyTorch needs a user name and a folder for its caches, and the image does not know this user.
+            - {name: USER, value: trainer}
+            - {name: HOME, value: /tmp}
+            - {name: CHECKPOINT, value: "/checkpoints/spirals.pt"}
             - {name: REPLICAS, value: "4"}
-            - {name: CHECKPOINT, value: /checkpoints/spirals.pt}
-            - {name: USER, value: trainer}  # PyTorch asks for the user's name, which the image does not know
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
@@ -75,18 +84,18 @@ spec:
             - {name: shared-memory, mountPath: /dev/shm}
             - {name: checkpoints, mountPath: /checkpoints}
       volumes:
-        # To keep the model, name a persistentVolumeClaim that is ReadWriteMany, and that user 10001 may write to.
-        - name: checkpoints
-          emptyDir: {sizeLimit: 1Gi}
-        # NCCL and the workers of a DataLoader need more than a container's usual 64 MiB.
-        - name: shared-memory
-          emptyDir: {medium: Memory, sizeLimit: 1Gi}
+        - name: attach
+          hostPath: {path: /run/weightmesh, type: Directory}
+        # Holds the pod back until the node's daemon has made its socket.
+        - name: daemon-started
+          hostPath: {path: /run/weightmesh/attach.sock, type: Socket}
         - name: script
           configMap: {name: spirals}
         - name: scratch
-          emptyDir: {sizeLimit: 1Gi}
-        - name: attach
-          hostPath: {path: /run/weightmesh, type: Directory}
-        # Holds the pod back until the node's daemon has made its socket. Without a daemon it would train alone.
-        - name: daemon-started
-          hostPath: {path: /run/weightmesh/attach.sock, type: Socket}
+          emptyDir: {}
+        # NCCL and the workers of a DataLoader need more than a container's usual 64 MiB.
+        - name: shared-memory
+          emptyDir: {medium: Memory}
+        # To keep the model, save it on a persistentVolumeClaim that is ReadWriteMany, and that user 10001 may write to.
+        - name: checkpoints
+          emptyDir: {}

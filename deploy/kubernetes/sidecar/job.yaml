@@ -1,3 +1,4 @@
+# deploy/helm/generate.py writes this file from the templates in deploy/helm.
 # Four replicas train a small classifier. For a job of your own, replace the container `trainer`, and keep
 # the init container `weightmeshd`, the volumes and the labels.
 apiVersion: batch/v1
@@ -5,10 +6,10 @@ kind: Job
 metadata:
   name: letters
 spec:
-  completionMode: Indexed
   completions: 4
   parallelism: 4
-  # A pod that fails is replaced, and joins the run again. The other pods train on.
+  completionMode: Indexed
+  # A pod that fails is replaced, and joins the job again. A plain backoffLimit would end all pods.
   backoffLimitPerIndex: 6
   podFailurePolicy:
     rules:
@@ -23,21 +24,20 @@ spec:
       labels:
         app.kubernetes.io/name: weightmesh
         app.kubernetes.io/part-of: weightmesh
+        app.kubernetes.io/component: sidecar
     spec:
-      automountServiceAccountToken: false
       restartPolicy: Never
+      automountServiceAccountToken: false
       securityContext:
         runAsNonRoot: true
         runAsUser: 65532
         runAsGroup: 65532
-        fsGroup: 65532
+        fsGroup: 65532  # may read the token
         seccompProfile: {type: RuntimeDefault}
       initContainers:
-        # With restartPolicy Always, Kubernetes 1.29 and newer run it beside the trainer, and end it after that.
         - name: weightmeshd
           image: weightmesh
           imagePullPolicy: Always
-          restartPolicy: Always
           args:
             - --token-file=/etc/weightmesh/tls/token
             - --listen=$(POD_HOST):7473
@@ -49,7 +49,7 @@ spec:
             - name: POD_IP
               valueFrom: {fieldRef: {fieldPath: status.podIP}}
             - {name: POD_HOST, value: "$(POD_IP)"}
-            # Other pods and the kubelet get only /livez and /readyz. `kubectl port-forward` comes by loopback.
+            # Unless the metrics are open, other pods get only /livez and /readyz. `kubectl port-forward` comes by loopback.
             - {name: HTTP_HOST, value: "0.0.0.0"}
             - {name: WEIGHTMESH_DAEMON, value: "$(POD_HOST):7473"}  # for weightmeshctl
           ports:
@@ -69,13 +69,15 @@ spec:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
             capabilities: {drop: [ALL]}
-          resources:
-            requests: {cpu: 500m, memory: 256Mi}
-            limits: {cpu: "2", memory: 1Gi}
           volumeMounts:
             - {name: attach, mountPath: /run/weightmesh}
             - {name: state, mountPath: /var/lib/weightmesh}
             - {name: tls, mountPath: /etc/weightmesh/tls, readOnly: true}
+          # With this policy, Kubernetes 1.29 and newer run the daemon beside the trainer, and end it after that.
+          restartPolicy: Always
+          resources:
+            requests: {cpu: 500m, memory: 256Mi}
+            limits: {cpu: "2", memory: 1Gi}
       containers:
         - name: trainer
           image: weightmesh-trainer
@@ -99,8 +101,8 @@ spec:
             requests: {cpu: 500m, memory: 256Mi}
             limits: {cpu: "1", memory: 512Mi}
           volumeMounts:
-            - {name: attach, mountPath: /run/weightmesh, readOnly: true}
             - {name: checkpoints, mountPath: /checkpoints}
+            - {name: attach, mountPath: /run/weightmesh, readOnly: true}
       volumes:
         - name: attach
           emptyDir: {sizeLimit: 1Mi}
@@ -108,7 +110,7 @@ spec:
           emptyDir: {sizeLimit: 16Mi}
         # The daemons derive their certificates from this token. A pod waits until the Secret exists.
         - name: tls
-          secret: {secretName: weightmesh-token, defaultMode: 0440}
+          secret: {secretName: "weightmesh-token", defaultMode: 288}  # 0440
         # `weightmeshctl stop` saves here. To resume from that, name a persistentVolumeClaim that is ReadWriteMany.
         - name: checkpoints
           emptyDir: {sizeLimit: 16Mi}

@@ -1,13 +1,14 @@
+# deploy/helm/generate.py writes this file from the templates in deploy/helm.
 # Four replicas train a small classifier. They need no network: the daemon of their node has it.
 apiVersion: batch/v1
 kind: Job
 metadata:
   name: letters
 spec:
-  completionMode: Indexed
   completions: 4
   parallelism: 4
-  # A pod that fails is replaced, and joins the run again. The other pods train on.
+  completionMode: Indexed
+  # A pod that fails is replaced, and joins the job again. A plain backoffLimit would end all pods.
   backoffLimitPerIndex: 6
   podFailurePolicy:
     rules:
@@ -25,18 +26,22 @@ spec:
     spec:
       automountServiceAccountToken: false
       restartPolicy: Never
-      # Only nodes that have a daemon.
+      tolerations:
+        - {key: nvidia.com/gpu, operator: Exists, effect: NoSchedule}
+      # Only nodes that have a daemon, which may be in another namespace.
       affinity:
         podAffinity:
           requiredDuringSchedulingIgnoredDuringExecution:
             - topologyKey: kubernetes.io/hostname
+              namespaceSelector: {}
               labelSelector:
-                matchLabels: {app.kubernetes.io/name: weightmesh}
-      # Spreads the replicas over the nodes.
+                matchLabels: {app.kubernetes.io/name: weightmesh, app.kubernetes.io/component: node-daemon}
+      # Spreads the pods of one Job over the nodes.
       topologySpreadConstraints:
         - maxSkew: 1
           topologyKey: kubernetes.io/hostname
           whenUnsatisfiable: ScheduleAnyway
+          matchLabelKeys: [batch.kubernetes.io/controller-uid]
           labelSelector:
             matchLabels: {app.kubernetes.io/name: letters}
       securityContext:
@@ -68,13 +73,13 @@ spec:
             requests: {cpu: 500m, memory: 256Mi}
             limits: {cpu: "1", memory: 512Mi}
           volumeMounts:
+            - {name: checkpoints, mountPath: /checkpoints}
             - {name: attach, mountPath: /run/weightmesh, readOnly: true}
             - {name: daemon-started, mountPath: /run/daemon-started, readOnly: true}
-            - {name: checkpoints, mountPath: /checkpoints}
       volumes:
         - name: attach
           hostPath: {path: /run/weightmesh, type: Directory}
-        # Holds the pod back until the node's daemon has made its socket. Without a daemon it would train alone.
+        # Holds the pod back until the node's daemon has made its socket.
         - name: daemon-started
           hostPath: {path: /run/weightmesh/attach.sock, type: Socket}
         # `weightmeshctl stop` saves here. To resume from that, name a persistentVolumeClaim that is ReadWriteMany.
