@@ -146,7 +146,7 @@ install_packages() {
   if has_step long || [[ "$label" =~ ^(bench|demo|python)$ ]]; then sections+=(paper benchmarks); fi
   [ -z "${chosen[*]}$preset$label$fuzz_seconds" ] || sections+=("every check")
   deploy/install_packages.sh "${sections[@]}" || return 1
-  if has_step 'lint|release|long|old-transformers|slurm' || [[ "$preset" =~ ^(dev|release)$ ]] ||
+  if has_step 'lint|release|long|old-transformers|slurm|kubelet' || [[ "$preset" =~ ^(dev|release)$ ]] ||
      [[ "$gpu" = yes && -z "${WEIGHTMESH_TEST_PYTHON:-}" ]] || [ -n "$label" ]; then
     tests/python/environment.sh &
     # pip keeps one core busy. The step release reports what fails in this build.

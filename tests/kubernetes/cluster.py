@@ -27,6 +27,8 @@ PACKAGES = ("kubernetes-server=1.34", "kubernetes-client=1.34", "etcd", "coredns
 # Four pods with sidecars ask for four cores.
 HARDWARE = ("-m", "10G", "-smp", "4", "-cpu", "Westmere")
 PATIENCE_S = 1200
+CLIENT_ENVIRONMENT = "GOMAXPROCS=1 HOME=/run KUBECONFIG=/run/cluster/kubeconfig"
+HELM = CHECKOUT / "build/kubernetes/helm/bin/helm"  # check.sh installs it
 
 
 def download(*words: str) -> Path:
@@ -51,6 +53,7 @@ def save_images(names: list[str], folder: Path) -> None:
 
 class Cluster:
     def __init__(self, folder: Path) -> None:
+        subprocess.check_call([HERE / "check.sh", "--install"])
         self._containerd = download("containerd", "containerd", "containernetworking-plugins")
         self._programs = self._containerd.parent / "kubernetes"
         if not (self._programs / "bin/kubelet").exists():
@@ -78,8 +81,13 @@ class Cluster:
         return Process(self.machine, self._kubectl_command(words))
 
     def _kubectl_command(self, words: str) -> str:
-        environment = "GOMAXPROCS=1 GOGC=off HOME=/run KUBECONFIG=/run/cluster/kubeconfig"
-        return f"{environment} exec {self._programs}/bin/kubectl {words}"
+        return f"{CLIENT_ENVIRONMENT} GOGC=off exec {self._programs}/bin/kubectl {words}"
+
+    def helm(self, words: str) -> None:
+        helm = Process(self.machine, f"{CLIENT_ENVIRONMENT} GOGC=400 exec {HELM} {words}")
+        self.wait(helm.ended, "helm")
+        if helm.wait() != 0:
+            raise AssertionError(f"helm {words} failed:\n{helm.output()}")
 
     def get(self, words: str) -> Any:
         return json.loads(self.kubectl(f"get --output json {words}"))
@@ -91,12 +99,11 @@ class Cluster:
             raise AssertionError(f"{error}\n{self.kubectl('get pods,events -A')}") from None
 
     def apply(self, kustomization: str, change: Callable[[Any], None] = lambda _: None) -> None:
-        """Like `kubectl apply -k`, with the local images. `change` edits a Job's container."""
+        """Like `kubectl apply -k`, with the local images. `change` may edit each object."""
         text = self.kubectl(f"kustomize {CHECKOUT}/deploy/kubernetes/{kustomization}")
         text = re.sub(r"image: \S*/([a-z-]+)[@:]\S*", lambda m: f"image: {image_of(m[1])}", text)
         objects = list(yaml.safe_load_all(text.replace("PullPolicy: Always", "PullPolicy: Never")))
         for entry in objects:
-            if entry["kind"] == "Job":
-                change(entry["spec"]["template"]["spec"]["containers"][0])
+            change(entry)
         (self.machine.folder / "objects.yaml").write_text(yaml.safe_dump_all(objects))
         self.kubectl("apply --filename /mnt/objects.yaml")

@@ -4,22 +4,48 @@ Needs the images of deploy/docker/build.sh in podman. `tests/run.sh --step kubel
 
 The cluster has one node, in a virtual machine. The tests apply deploy/kubernetes, and check that
 four trainer pods learn, survive evictions and kills, and wait for their node's daemon. A *round* is
-one training step with an exchange of weights.
+one training step with an exchange of weights. One test installs the Helm chart instead, and runs a
+torchrun script under `weightmesh run --ddp`.
 """
 
 import json
 import re
+import subprocess
 import tempfile
 import unittest
 from pathlib import Path
 
-from cluster import Cluster
+from cluster import CHECKOUT, Cluster, image_of
+from rings import end_only_after_a_restart, last_accuracy
 
 INDEX = "batch.kubernetes.io/job-completion-index"
 
 
-def slowly(trainer):
-    trainer["args"].append("--pace-ms=300")
+def slowly(entry):
+    if entry["kind"] == "Job":
+        entry["spec"]["template"]["spec"]["containers"][0]["args"].append("--pace-ms=300")
+
+
+def with_the_hosts_pytorch(entry):
+    """An image with PyTorch has gigabytes. So the pod mounts the host's Python and weightmesh."""
+    if entry["kind"] == "ConfigMap":
+        entry["data"]["train.py"] = end_only_after_a_restart(entry["data"]["train.py"])
+        return
+    pod = entry["spec"]["template"]["spec"]
+    (trainer,) = pod["containers"]
+    print_folder = CHECKOUT / "tests/python/environment.sh", "--print"
+    venv = subprocess.check_output(print_folder, text=True).strip()
+    package, libraries = CHECKOUT / "client/python", CHECKOUT / "build/release/lib"
+    for number, path in enumerate(map(str, ("/usr", venv, package, libraries))):
+        pod["volumes"].append({"name": f"host{number}", "hostPath": {"path": path}})
+        mount = {"name": f"host{number}", "mountPath": path, "readOnly": True}
+        trainer["volumeMounts"].append(mount)
+    trainer["image"] = image_of("weightmesh-trainer")
+    trainer["command"][:0] = f"{venv}/bin/python", "-m"
+    trainer["env"] += [
+        {"name": "PYTHONPATH", "value": str(package)},
+        {"name": "WEIGHTMESH_LIBRARY", "value": f"{libraries}/libweightmesh.so"},
+    ]
 
 
 class KubeletTest(unittest.TestCase):
@@ -34,6 +60,10 @@ class KubeletTest(unittest.TestCase):
         self.namespace = namespace
 
     def tearDown(self):
+        self.remove_pods(self.namespace)
+
+    def remove_pods(self, namespace):
+        self.use(namespace)
         self.kubectl("delete jobs,daemonsets --all")
         self.cluster.wait(lambda: not self.get("pods")["items"], "the end of all pods")
 
@@ -101,6 +131,68 @@ class KubeletTest(unittest.TestCase):
         self.addCleanup(forward.stop)
         forward.wait_for("Forwarding from")
         self.assertIn("200", status("127.0.0.1"))
+
+    def wait_for_log(self, pod, text):
+        def has_come():
+            phase = self.get(f"pod/{pod}")["status"]["phase"]
+            log = "" if phase == "Pending" else self.log(pod)
+            self.assertNotEqual(phase, "Failed", log)
+            return text in log
+
+        self.cluster.wait(has_come, f"'{text}' from {pod}")
+
+    def wait_for_daemon(self, other_than=None):
+        """Returns the name of the daemon's pod, and the daemon's node id."""
+
+        def ready():
+            pods = self.get("pods --selector app.kubernetes.io/name=weightmesh")["items"]
+            return [
+                pod["metadata"]["name"]
+                for pod in pods
+                if pod["metadata"]["name"] != other_than
+                and any(each["ready"] for each in pod["status"].get("containerStatuses", []))
+            ]
+
+        self.cluster.wait(ready, "the daemon")
+        (pod,) = ready()
+        ask = "weightmeshctl --timeout-ms=60000 --output=json topology"
+        (node,) = json.loads(self.kubectl(f"exec {pod} --container weightmeshd -- {ask}"))["nodes"]
+        return pod, node["info"]["node_id"]
+
+    def test_a_chart_keeps_token_and_identity_and_serves_a_ddp_job_whose_pod_is_evicted(self):
+        self.use("mesh")
+        self.cluster.kubectl("create namespace mesh")
+        self.cluster.kubectl("label namespace mesh pod-security.kubernetes.io/enforce=privileged")
+        install = f"upgrade --install weightmesh {CHECKOUT}/deploy/helm/weightmesh --namespace mesh"
+        install += f" --set image={image_of('weightmesh')},imagePullPolicy=Never"
+        # Another test may have made the PriorityClass `weightmesh`.
+        install += ",priorityClass.name=of-the-chart"
+        self.addCleanup(self.remove_pods, "mesh")
+        self.cluster.helm(install)
+        token = self.get("secret/weightmesh-token")["data"]
+        daemon, node_id = self.wait_for_daemon()
+        self.cluster.helm(f"{install} --set daemonSet.extraArgs[0]=--log-format=json")
+        self.assertEqual(self.wait_for_daemon(other_than=daemon)[1], node_id)
+        self.assertEqual(self.get("secret/weightmesh-token")["data"], token)
+
+        # The Job is in another namespace than the daemons.
+        self.use("weightmesh")
+        namespace = CHECKOUT / "deploy/kubernetes/daemonset/namespace.yaml"
+        self.cluster.kubectl(f"apply --filename {namespace}")
+        self.cluster.apply("ddp/job", with_the_hosts_pytorch)
+        self.cluster.wait(lambda: len(self.pods("Running")) == 2, "two pods")
+        before = self.pods("Running")
+        self.wait_for_log(before[0], "epoch 1:")
+        self.evict(before[1])
+        self.cluster.wait(lambda: self.pods("Running").get(1, before[1]) != before[1], "a new pod")
+        self.wait_for_log(self.pods("Running")[1], "rank 1 of 2 begins")
+        self.cluster.wait(lambda: self.get("job/ddp")["status"].get("conditions"), "the end")
+        after = self.pods("Succeeded")
+        self.assertEqual(sorted(after), [0, 1], self.kubectl("get pods"))
+        self.assertEqual(after[0], before[0])
+        self.assertRegex(self.log(after[1]), "begins after epoch [1-9]")
+        (accuracy,) = {last_accuracy(self.log(pod)) for pod in after.values()}
+        self.assertGreater(accuracy, 90)
 
     def test_an_evicted_pod_and_a_killed_one_are_replaced_and_join_the_run(self):
         self.use("letters")
