@@ -15,6 +15,7 @@ this rank's shard of a DTensor. A *plain* tensor is dense, and has memory of its
 from __future__ import annotations
 
 import collections
+import functools
 from typing import NamedTuple
 from collections.abc import Hashable, Iterable, Iterator, Mapping
 
@@ -35,6 +36,8 @@ _LENGTH_RATIO_MAX = 10
 _STRAYED_RATIO_MIN = 2
 # These hold gradients, which may be large and negative, so they are excluded by name.
 _FIRST_MOMENTS = "exp_avg", "momentum_buffer"
+# The entries of an optimizer's state that are known to be no copies. Adam and SGD have no others.
+_NO_COPIES = frozenset((*_FIRST_MOMENTS, "exp_avg_sq", "max_exp_avg_sq", "step"))
 _INDEX_END = 2**31  # a larger dict key is an id(), which differs between processes
 
 _Path = tuple[Hashable, ...]  # the keys and indices that lead to a value in the nested state
@@ -50,10 +53,7 @@ class Shadow(NamedTuple):
 
 
 class Shadows(dict[str, Shadow]):
-    """The shadows among `parts`, the objects in Mesh's `state`, by a name that all replicas share.
-
-    `parameters` has this rank's shards of the module's parameters.
-    """
+    """The shadows among `parts`, the objects in Mesh's `state`, by a name that replicas share."""
 
     def __init__(
         self,
@@ -62,24 +62,32 @@ class Shadows(dict[str, Shadow]):
         optimizers: Iterable[torch.optim.Optimizer] = (),
     ) -> None:
         """`optimizers` are searched too, whether or not they are among the `parts`."""
-        self.parameters = [local_part(each).detach() for each in module.parameters()]
-        self._parts = parts
+        self._module, self._parts = module, parts
         self._states = {name: x.state_dict() for name, x in parts.items()}
         for k, optimizer in enumerate(optimizers):  # not its state_dict, which may be a collective
-            states = [getattr(optimizer, "state", {}).get(each) for each in module.parameters()]
-            self._states[f".optimizer {k}"] = {"param_groups": (), "state": states}
+            state = getattr(optimizer, "state", {})
+            if not all(map(_has_no_copies, state.values())):
+                states = [state.get(each) for each in module.parameters()]
+                self._states[f".optimizer {k}"] = {"param_groups": (), "state": states}
         # By size: the indices of the parameters of that size, and a sample of each.
         self._samples: dict[int, tuple[list[int], torch.Tensor]] = {}
+        if not (leaves := list(_leaves(self._states))):
+            return
         tensors = *self.parameters, *map(local_part, module.buffers())
         # The model's own tensors are no shadows, and shared memory counts only once.
         seen = {each.data_ptr() for each in tensors if is_plain_tensor(each)}
         families = collections.defaultdict(list)
-        for path, tensor, is_trained in _leaves(self._states):
+        for path, tensor, is_trained in leaves:
             if tensor.numel() and tensor.data_ptr() not in seen and path[-1] not in _FIRST_MOMENTS:
                 seen.add(tensor.data_ptr())
                 families[_family(path)].append((path, tensor, is_trained))
         for family in families.values():
             self._add(family)
+
+    @functools.cached_property
+    def parameters(self) -> list[torch.Tensor]:
+        """This rank's shards of the module's parameters."""
+        return [local_part(each).detach() for each in self._module.parameters()]
 
     def take(self, values: Mapping[str, object]) -> None:
         """Writes new values into the shadows. Unknown names and wrong shapes are ignored."""
@@ -137,6 +145,8 @@ def _leaves(
     value: object, path: _Path = (), is_trained: bool = False
 ) -> Iterator[tuple[_Path, torch.Tensor, bool]]:
     """Yields (path, tensor, whether it is within an optimizer's state) for a nested value."""
+    if is_trained and _has_no_copies(value):
+        return
     if torch.is_tensor(value) and is_plain_tensor(local_part(value)):
         yield path, local_part(value).detach(), is_trained
     elif isinstance(value, Mapping):
@@ -149,6 +159,11 @@ def _leaves(
         for position, item in enumerate(value):
             if not isinstance(item, (int, float)):
                 yield from _leaves(item, (*path, position), is_trained)
+
+
+def _has_no_copies(entries: object) -> bool:
+    """Whether this is an optimizer's state for one parameter, with only well-known entries."""
+    return type(entries) is dict and _NO_COPIES.issuperset(entries)
 
 
 def _family(path: _Path) -> _Path:
