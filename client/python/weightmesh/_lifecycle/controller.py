@@ -94,7 +94,7 @@ class Controller:
         # This rank's own plan only shows whether the ranks need to compare their events.
         plan = plan_save(boundary, own, state)
         has_anything_to_do = any(own) or any(plan)
-        if self._ranks.holds_on_any(has_anything_to_do):
+        if self._ranks.count > 1 and self._ranks.holds_on_any(has_anything_to_do):
             all_events, states = zip(*self._ranks.on_all(lambda: (own, state)))
             self.events = Events(*map(max, zip(*all_events)))  # the maximum of each field
             plan = plan_save(boundary, self.events, states[0])  # rank 0 is the one that writes

@@ -95,6 +95,7 @@ class Replica:
         self._marks = (ctypes.c_uint64 * c.MARKS)()
         self._done = c.Round()  # the library overwrites it in each call
         self._requests = c.Requests()  # the same
+        self._pointers = list(map(ctypes.pointer, (weights.loaded, self._done, self.totals)))
         self._is_quantized = ctypes.c_int()
         self._metrics = MetricReporter()
         self._in_lockstep = options.mode in (0, c.LOCKSTEP)  # 0 is the default
@@ -180,8 +181,8 @@ class Replica:
 
     def lend_handle(self, drive) -> None:
         """Fills in a weightmesh_drive, so that the library's schedule makes the next round."""
-        drive.handle, drive.weights = self._handle, ctypes.pointer(self._weights.loaded)
-        drive.round, drive.totals = ctypes.pointer(self._done), ctypes.pointer(self.totals)
+        drive.handle = self._handle
+        drive.weights, drive.round, drive.totals = self._pointers
 
     def exchange(self, position, is_idle: bool = False, status: int | None = None) -> Result:
         """Takes part in one round.

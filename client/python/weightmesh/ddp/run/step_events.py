@@ -73,9 +73,10 @@ def after_forward(rank: Rank, wrapper: Wrapper | None, output: object) -> None:
 
 def after_backward(rank: Rank, synced: set[int]) -> None:
     """`synced` has the ids of the wrappers that have averaged gradients."""
-    if rank.run is not None and rank.is_in_script():
+    run = rank.run
+    if run is not None and not run.have_common_buffers(synced) and rank.is_in_script():
         with rank.passes.internal():
-            rank.run.after_backward(synced)
+            run.after_backward(synced)
 
 
 def before_update(rank: Rank, optimizer: Optimizer) -> None:

@@ -139,6 +139,10 @@ class TrainingRun:
         self._sync()
         return True
 
+    def have_common_buffers(self, wrappers: set[int]) -> bool:
+        """Whether `after_backward` has nothing to do for the wrappers with these ids."""
+        return wrappers <= self._wrappers_with_common_buffers
+
     def after_backward(self, synced: set[int]) -> None:
         """Copies rank 0's buffers to all machines after a model's first backward pass.
 

@@ -152,8 +152,12 @@ class Models:
                     yield each
 
     def is_trained_by(self, optimizer: Optimizer) -> bool:
-        own = set(map(id, parameters_of(optimizer)))
-        return any(own & trained for _, trained in self._wrappers)
+        """It usually looks at only one parameter, because each update asks twice."""
+        for group in vars(optimizer).get("param_groups", ()):
+            for _, trained in self._wrappers:
+                if not trained.isdisjoint(map(id, group["params"])):
+                    return True
+        return False
 
     def all_optimizers(self) -> list[Optimizer]:
         return [optimizer for each in self._optimizers if (optimizer := each()) is not None]

@@ -37,6 +37,33 @@ class Forward(NamedTuple):
     is_training: bool  # the mode of the module
 
 
+class _Internal:
+    """The block of Passes.internal, in which PyTorch records no gradients.
+
+    Each step enters it several times, and PyTorch's own context managers would cost more than the
+    work inside.
+    """
+
+    def __init__(self, passes: Passes) -> None:
+        self._passes = passes
+
+    def __enter__(self) -> None:
+        self._began, self._had_gradients = time.monotonic(), torch.is_grad_enabled()
+        self._was_internal, self._passes.is_internal = self._passes.is_internal, True
+        self._mode = torch.inference_mode(False) if torch.is_inference_mode_enabled() else None
+        if self._mode is not None:
+            self._mode.__enter__()
+        torch.set_grad_enabled(False)
+
+    def __exit__(self, *unused: object) -> None:
+        if self._mode is not None:
+            self._mode.__exit__(None, None, None)
+        torch.set_grad_enabled(self._had_gradients)
+        self._passes.is_internal = self._was_internal
+        if not self._was_internal:
+            self._passes.internal_seconds += time.monotonic() - self._began
+
+
 class Passes:
     """Counts one rank's steps, and knows in which part of a step the script is.
 
@@ -51,6 +78,7 @@ class Passes:
         self.usual_tokens = 1.0  # in a pass, if the loss is weighted by them (token_counts.py)
         self.is_in_backward = False
         self.is_internal = False  # see `internal`
+        self.internal_seconds = 0.0  # spent there so far
         self.is_uninterruptible = False  # see `uninterruptible`
         self.awaits_update = False  # no optimizer has stepped since the last backward pass
         self.is_in_join = False  # the script is within PyTorch's Join, for uneven inputs
@@ -65,22 +93,12 @@ class Passes:
         self._backwards = 0  # the backward passes that have averaged gradients in this step
         # Gradients have been averaged since the step began, so the next forward pass may begin one.
         self._has_step_ended = True
-        self._internal_seconds = 0.0
         self._timed_from: float | None = None
         self._times: collections.deque[float] = collections.deque(maxlen=_TIMED_STEPS)
 
-    @contextlib.contextmanager
-    def internal(self) -> Iterator[None]:
+    def internal(self) -> _Internal:
         """Surrounds this package's own work: no hook acts, and the time is not the script's."""
-        began = time.monotonic()
-        was_internal, self.is_internal = self.is_internal, True
-        try:
-            with torch.inference_mode(False), torch.no_grad():
-                yield
-        finally:
-            self.is_internal = was_internal
-            if not was_internal:
-                self._internal_seconds += time.monotonic() - began
+        return _Internal(self)
 
     @contextlib.contextmanager
     def uninterruptible(self) -> Iterator[None]:
@@ -93,7 +111,7 @@ class Passes:
 
     def busy_seconds(self) -> float:
         """A clock that stands still during this package's own work."""
-        return time.monotonic() - self._internal_seconds
+        return time.monotonic() - self.internal_seconds
 
     def is_evaluation(self, model: int, is_training: bool) -> bool:
         """Whether a forward pass with gradients is an evaluation.
