@@ -11,7 +11,7 @@ weightmesh_python_tests(
   NEEDS module:numpy)
 weightmesh_python_tests(
   CI checkpoint_module ddp_edits ddp_scripts edits encoding getting_started global_step global_torch group saver_torch
-     loops master_weights module moments order outer_step_torch output_moments outside overwriting pitfalls readme regime replaced_weights resume_model resume_state
+     loops many_tensors master_weights module moments order outer_step_torch output_moments outside overwriting pitfalls readme regime replaced_weights resume_model resume_state
      several_models shadows sickness slowness streaming_torch training updates whole_state
   LONG chaos ddp_faults examples launcher_findings launcher_torchrun tutorial undoing
   ALL chaos_accuracy libtorch

@@ -58,7 +58,7 @@ class Modules(GroupsTest):
                 for _ in range(580):
                     mesh.step()
                 means = [value.float().mean().item() for value in model.parameters()]
-            return sum(len(view) for call in loads.call_args_list for view in call.args[0]), means
+            return sum(len(call.args[0]) for call in loads.call_args_list), means
 
         ((loads, one),), ((_, other),) = self.run_groups(work, groups=2, workers=1)
         # Once to send each weight, and once to average it.

@@ -23,10 +23,9 @@ from time import monotonic
 from typing import TYPE_CHECKING
 from collections.abc import Generator, Iterator
 
-from .._base.types import Array
 from .._checkpoint.saver import LoopEnd
 from .._lifecycle.checkpoint_hooks import CheckpointHooks
-from .._model.samples import are_equal
+from .._model.samples import Sample
 from .._state.epochs import EpochSchedules
 
 if TYPE_CHECKING:
@@ -61,7 +60,7 @@ class _StepWatch:
     def __init__(self) -> None:
         self._began_at = monotonic()
         self._iterations = self._training_iterations = 0
-        self._sample: list[Array] | None = None
+        self._sample: Sample | None = None
 
     def warn_if_stuck(self, mesh: Mesh) -> bool:
         """Call it after each iteration without a step. Returns whether it has logged a warning."""
@@ -69,7 +68,7 @@ class _StepWatch:
         if monotonic() >= self._began_at + _IDLE_SECONDS_MAX:
             before = self._sample
             self._sample = mesh._weights.sample(is_after_call=False)
-            if before is not None and not are_equal(before, self._sample):
+            if before is not None and not before.equals(self._sample):
                 self._training_iterations += 1
         is_training = self._training_iterations >= _TRAINING_ITERATIONS_MIN
         if self._iterations < _IDLE_ITERATIONS_MAX and not is_training:

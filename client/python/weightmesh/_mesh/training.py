@@ -20,7 +20,7 @@ from typing import Any, NamedTuple
 from .._base import regime
 from .._base.model_version import VersionTracker
 from .._checkpoint.global_copy import GlobalCopy
-from .._model.samples import are_equal
+from .._model.samples import Sample
 from .._native import declarations as c
 from .._native.course import STEP_MAX, Course, Saved
 from .._native.replica import Replica
@@ -70,7 +70,8 @@ class Training:
         self.out_of_reach = 0.0  # as in Mesh
         self.is_replaced = False  # the weights, and the library does not know that yet
         # Some weights as the mesh has left them. None: the script has changed them since.
-        self.sample: list[Any] | None = None
+        self.sample: Sample | None = None
+        self.takes_samples = course.is_auto  # only the Mesh's own checkpoints need them
         self._symptoms = Symptoms(replica.options)
         self._rates = rates = LearningRateMonitor()
         self._shared_step = 0  # of the last sync
@@ -111,7 +112,7 @@ class Training:
         if not rounds:  # so no stage has run
             self._follow_count(counted_from)
             self.replica.serve()
-        elif self.course.is_auto:
+        elif self.takes_samples:
             self.sample = self.weights.sample(is_after_call=True)
         result = functools.reduce(_summed, rounds) if rounds else NO_EXCHANGE
         if result.rejoined and stop is None:
@@ -303,7 +304,7 @@ class Training:
             return False
         take_sample = functools.partial(self.weights.sample, is_after_call=False)
         try:
-            return all(self.replica.on_all(lambda: are_equal(sample, take_sample())))
+            return all(self.replica.on_all(lambda: sample.equals(take_sample())))
         except ValueError:  # the model has other tensors by now
             return False
 

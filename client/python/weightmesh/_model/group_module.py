@@ -17,8 +17,9 @@ import torch
 from .._ranks.process_group import ProcessGroupRanks
 from .._values.objects import CodeRestorer, Split
 from .entries import assign
-from .layout import permuted, views_of
+from .layout import permuted
 from .module import ModuleWeights
+from .rows import Row, send_packed
 
 
 class GroupWeights(ModuleWeights):
@@ -60,17 +61,22 @@ class GroupWeights(ModuleWeights):
         was_unchanged, self.is_unchanged = self.is_unchanged, False
         if was_unchanged:
             return
-        masters = self._masters(self._owners)  # the optimizer's float32 copies, or None
-        views = []
-        # A piece is a range of one tensor. If the sync wrote only some, only rank 0 knows which.
+        # If the sync has written only a part of the model, only rank 0 knows which.
         is_whole = self._written is None
-        pieces = self._all_pieces if is_whole else self.ranks.on_first(self._written_pieces)
-        for k, begin, end in pieces:
-            value = self._values[k]
-            tensors = [value] if masters[k] is None else [value, masters[k]]
-            for tensor in tensors:
-                views += views_of(permuted(tensor.data, value), begin, end)
-        self._ranks.broadcast(views)
+        spans = [self._whole_span] if is_whole else self.ranks.on_first(self._written_spans)
+        views = [view for row in self._rows for view in row.views(row.select(spans))]
+        send_packed(views, self._ranks.broadcast, receives=self.ranks.rank > 0)
+
+    def _is_loaded_in_place(self) -> bool:
+        return False  # `store` broadcasts what the library has touched
+
+    def _place(self, addresses: Any, places: Any, masters: list[torch.Tensor | None]) -> None:
+        super()._place(addresses, places, masters)
+        self._rows = []  # of the tensors, and of the optimizer's float32 copies
+        for tensors in self._values, masters:
+            present = {k: x.data for k, x in enumerate(tensors) if x is not None}
+            views = (permuted(x, self._values[k]) for k, x in present.items())
+            self._rows.append(Row(views, [self._bounds[k] for k in present]))
 
     def _all_but_parameters(self) -> tuple[object, dict[str, list[Any]]]:
         """The state_dict without parameters, as plain data and notes on where it had functions."""

@@ -2,7 +2,6 @@
 from __future__ import annotations
 
 import contextlib
-import functools
 import logging
 import operator
 from typing import Mapping
@@ -11,7 +10,7 @@ import torch
 
 from .._native import declarations as c
 from .._values.values import local_part
-from .copies import Copies, check_types
+from .copies import Copies, Placed, check_types
 from .devices import HOST, choose_device, wait_for
 from .layout import memory_order
 from .load_tracker import LoadTracker
@@ -21,7 +20,7 @@ from .optimizers.optimizers import Optimizers
 from .optimizers.output_moments import OutputMoments
 from .optimizers.shadows import Shadows
 from .optimizers.update_tracker import UpdateTracker
-from .samples import Samples
+from .samples import Sample, Sampler
 from .tables import find_output_layers, find_tables
 from .trees import CONTAINERS, children
 from .undoing import Undoing
@@ -36,6 +35,7 @@ _STATISTICS = ("running_mean", "running_var")
 _MOMENTS = "the buffer of share_moments"
 _GPU_COPIES_MAX = 2**21  # elements; with their scratch space they take about 50 MB
 _NEW_MESH = "make a new Mesh, with another run_id"
+_is_trained = operator.attrgetter("requires_grad")
 
 
 class ModuleWeights(Weights):
@@ -102,7 +102,8 @@ class ModuleWeights(Weights):
 
     def _read(self):
         """Lists the tensors to mix, and what must stay as it is."""
-        parameters = {k: value for k, value in self._parameters().items() if not matches(k, self._patterns)}
+        parameters = self._without_twins(dict(self._module.named_parameters()))
+        parameters = {k: value for k, value in parameters.items() if not matches(k, self._patterns)}
         self._frozen = {} if self._includes_frozen else {
             name: value for name, value in parameters.items() if not value.requires_grad
         }
@@ -140,14 +141,12 @@ class ModuleWeights(Weights):
             members += [(module._buffers, *item) for item in module._buffers.items() if item[0] in _STATISTICS]
         self._size = sum(map(len, self._dictionaries))
         self._members = list(zip(*members))
-        self._places = None
-        self._raise_versions = _version_raiser(self._values)
+        self._places = self._trained = None
         self.output_moments.set_layers(find_output_layers(self._module))
 
-    def _parameters(self):
-        """By name. load_state_dict(assign=True) turns a tied parameter into two parameters with the
-        same memory. The second one is left out, so the model stays the same for the run."""
-        parameters = dict(self._module.named_parameters())
+    def _without_twins(self, parameters):
+        """load_state_dict(assign=True) turns a tied parameter into two parameters with the same
+        memory. The second one is left out, so the model stays the same for the run."""
         known = {name: value for name, value in parameters.items() if name in self._first_names}
         if len(known) == len(parameters):
             return parameters
@@ -219,49 +218,58 @@ class ModuleWeights(Weights):
     def _fill(self, addresses):
         if self._has_changed():
             self._read_again()
-        for name, value in self._frozen.items():
-            if value.requires_grad:
-                raise ValueError(
-                    f"{name} was frozen when the Mesh was made, and is trained now, so it would not "
-                    "be mixed: pass frozen=True to mix frozen parameters from the start, or "
-                    + _NEW_MESH
-                )
-        # Every training step pays for this, so it is one pass that compares lists.
+        # Every training step pays for this, so no loop in Python runs over the tensors.
+        if any(map(_is_trained, self._frozen.values())):
+            name = next(name for name, value in self._frozen.items() if value.requires_grad)
+            raise ValueError(
+                f"{name} was frozen when the Mesh was made, and is trained now, so it would not "
+                "be mixed: pass frozen=True to mix frozen parameters from the start, or "
+                + _NEW_MESH
+            )
         places = [list(map(torch.Tensor.data_ptr, self._values))]
         if not all(map(torch.Tensor.is_contiguous, self._values)):
             places.append(list(map(torch.Tensor.stride, self._values)))
-        masters = [None] * len(self._owners)
+        masters = None
         if self._find_master is not None:
             masters = self._masters(self._owners)
             places.append([m is not None and m.data_ptr() for m in masters])
         if places != self._places:
-            move_mapped(self._owners, self._module)  # the trainer may have assigned to `data`
-            places[0] = list(map(torch.Tensor.data_ptr, self._values))
-            self._copies = Copies(self._device)
-            for k, value in enumerate(self._values):
-                self._place(k, value, masters[k])
-            self.optimizers.note_masters(masters)
-            if self.undoing is not None:
-                rows = zip(self._names, self._owners, self._values, masters)
-                plain = {name: v for name, owner, v, master in rows if owner.requires_grad and master is None}
-                self.undoing.watch(plain)
-            addresses[: len(places[0])] = places[0]
-            for k, copy in self._copies.items():
-                addresses[k] = copy.data_ptr()
-            self._places, self._samples = places, None
-            self._raise_versions = _version_raiser(self._values)
-        self._untrained[: len(self._owners)] = [
-            self.is_idle or not value.requires_grad for value in self._owners
-        ]
+            self._place(addresses, places, masters or [None] * len(self._owners))
+        trained = bytes(len(self._owners) if self.is_idle else map(_is_trained, self._owners))
+        if trained != self._trained:
+            self._trained, self._untrained[: len(trained)] = trained, [not x for x in trained]
         self.loaded.learning_rate = self.optimizers.rate() if self._updates.sums_decay else 0
-        self.loaded.decay = self._updates.decays(self._owners, masters)
+        self.loaded.decay = self._updates.decays(masters)
         if self.memory != c.CUDA:
             return None
         return torch.cuda.current_stream(self._device).cuda_stream
 
-    def _load_pieces(self, pieces):
-        self._copies.load(pieces)
-        super()._load_pieces(pieces)
+    def _place(self, addresses, places, masters):
+        """The tensors are new or have moved. Checks them, and makes the copies that they need."""
+        move_mapped(self._owners, self._module)  # the trainer may have assigned to `data`
+        places[0] = list(map(torch.Tensor.data_ptr, self._values))
+        for k, value in enumerate(self._values):
+            self._check(k, value, masters[k])
+        # The other ranks only check, so that all raise an error.
+        model = map(Placed, self._bounds, self._values, masters) if self.holders.rank == 0 else ()
+        self._copies = Copies(self._device, list(model))
+        self.optimizers.note_masters(masters)
+        self._updates.set_tensors(self._owners)
+        if self.undoing is not None:
+            rows = zip(self._names, self._owners, self._values, masters)
+            plain = {name: v for name, owner, v, master in rows if owner.requires_grad and master is None}
+            self.undoing.watch(plain)
+        addresses[: len(places[0])] = places[0]
+        for k, copy in self._copies.items():
+            addresses[k] = copy.data_ptr()
+        self._places, self._sampler = places, Sampler()
+
+    def _is_loaded_in_place(self):
+        return not self._copies and super()._is_loaded_in_place()
+
+    def _load_spans(self, spans):
+        self._copies.load(spans)
+        super()._load_spans(spans)
 
     def _value(self, k):
         return self._copies[k] if k in self._copies else self._values[k].data
@@ -271,8 +279,8 @@ class ModuleWeights(Weights):
         numbers = {(value.device, _view(value)): k for k, value in numbered if value is not None}
         return lambda value: numbers.get((value.device, _view(value)))
 
-    def _place(self, k: int, value: torch.Tensor, master: torch.Tensor | None) -> None:
-        """Decides whether the library can work on the tensor itself, or needs a copy of it."""
+    def _check(self, k: int, value: torch.Tensor, master: torch.Tensor | None) -> None:
+        """Raises unless the tensor is still the one that the run knows, and can be synced."""
         if value.device != self._devices[k] and not self.tensors[k].is_statistic:
             raise ValueError(
                 f"the model is on {value.device} and was on {self._devices[k]} when the Mesh was made: "
@@ -285,16 +293,15 @@ class ModuleWeights(Weights):
                 + _NEW_MESH
             )
         check_types(self._names[k], value, master)
-        if self.holders.rank == 0:  # the other ranks only check, so that all raise an error
-            self._copies.add(k, value, master)
 
     # --- what is not mixed ---
 
     def unmixed(self, with_mixed: bool = False) -> dict:
         # Tied parameters that load_state_dict has made two are mixed under one name.
-        twins = dict(self._module.named_parameters()).keys() - self._parameters().keys()
+        named = dict(self._module.named_parameters())
+        twins = named.keys() - self._without_twins(named).keys()
         left_out = twins if with_mixed else twins | self._mixed_names
-        return read_values(self._module, left_out, self._patterns)
+        return read_values(self._module, named, left_out, self._patterns)
 
     def take(self, values: Mapping, may_differ: bool = True, is_expected: bool = False) -> None:
         if not values:
@@ -323,10 +330,18 @@ class ModuleWeights(Weights):
     def shadows(self, parts):
         return Shadows(parts, self._module, self.optimizers.alive())
 
+    def stop_advising(self):
+        """Ends the checks that can only advise other calls of the Mesh, for a script that has none."""
+        self._outside = None
+        self._updates.stop_counting()
+
     def note_buffers(self):
-        self._outside.note(self.unmixed())
+        if self._outside is not None:
+            self._outside.note(self.unmixed())
 
     def look_outside(self):
+        if self._outside is None:
+            return
         self._outside.check_model(self.unmixed())
         if self._find_master is None:  # otherwise an optimizer may hold the copies in any form
             self._outside.check_optimizers(self.optimizers.all_parameters())
@@ -339,11 +354,11 @@ class ModuleWeights(Weights):
     def _held(self, k):
         return self._values[k], self._masters([self._owners[k]])[0]
 
-    def sample(self, is_after_call: bool) -> list:
+    def sample(self, is_after_call: bool) -> Sample:
         if not is_after_call:
             self.load(by_touch=True)
-        self._samples = self._samples or Samples(self._values[: self._model_count])
-        return self._samples.take()
+        count = self._model_count
+        return self._sampler.take(self._values[:count], self._places[0][:count])
 
     def wait(self):
         wait_for(self._homes)
@@ -370,10 +385,11 @@ class ModuleWeights(Weights):
 
     def store(self) -> None:
         super().store()
-        self._copies.store(self._written_pieces())
+        self._copies.store(self._written_spans())
         # In a GAN the generator's backward pass follows the other optimizer's step, and so this one.
         if not (self.optimizers.are_several or self.allows_open_graphs):
-            self._raise_versions()
+            # A backward pass is now an error if its forward pass came before.
+            torch.autograd.graph.increment_version(self._values)
         self._updates.note_versions()
 
 
@@ -412,9 +428,3 @@ def _format_bytes(count):
 def _view(tensor):
     """Equal for tensors that consist of the same elements."""
     return tensor.data_ptr(), tensor.dtype, tensor.shape, tensor.stride()
-
-
-def _version_raiser(values):
-    """A function that raises the versions of the values. A backward pass is then an error if its
-    forward pass came before."""
-    return functools.partial(torch.autograd.graph.increment_version, values)

@@ -7,6 +7,7 @@ from .._ranks.process_group import ProcessGroupRanks
 from .._values.values import local_part
 from .layout import memory_order
 from .module import ModuleWeights
+from .rows import send_packed
 
 
 def is_sharded(module) -> bool:
@@ -82,7 +83,7 @@ class ShardWeights(ModuleWeights):
 
     def pass_on(self):
         whole = [*map(local_part, self._whole), *self._masters(self._whole)]
-        self.ranks.broadcast([value.data for value in whole if value is not None])
+        send_packed([value.data for value in whole if value is not None], self.ranks.broadcast, self.ranks.rank > 0)
 
 
 def sharded_parts(module):

@@ -15,7 +15,7 @@ from typing import Mapping, NamedTuple
 
 import torch
 
-from .samples import Samples
+from .samples import Sample, Sampler
 from .undone_syncs import UndoneSyncs
 from .unmixed import list_names
 
@@ -35,16 +35,16 @@ class Undoing:
     def __init__(self) -> None:
         self.undone = ""  # the result: the names of such tensors
         self._tensors: Mapping[str, torch.Tensor] = {}
-        self._samples: Samples | None = None
+        self._sampler = Sampler()
         self._judge: UndoneSyncs | None = None  # during a watch
-        self._before: list[torch.Tensor] = []
+        self._before: Sample | None = None
         # Of the present watch or rest. At first the replicas are too close for a sync to stand out.
         self._steps_left = 3 * _WATCH_STEPS_MIN
         self._rest_watches = 1
 
     def watch(self, tensors: Mapping[str, torch.Tensor]) -> None:
         """Call it whenever the memory of the trained tensors has changed."""
-        self._tensors, self._samples, self._before = tensors, None, []
+        self._tensors, self._sampler, self._before = tensors, Sampler(), None
 
     def before_sync(self, local_steps: int) -> None:
         self._steps_left -= 1
@@ -55,24 +55,26 @@ class Undoing:
                 self._steps_left *= self._rest_watches
                 self._rest_watches = min(2 * self._rest_watches, _REST_WATCHES_MAX)
         if self._judge and self._tensors:
-            self._samples = self._samples or Samples(list(self._tensors.values()))
-            self._before = self._samples.take()
+            self._before = self._take()
 
     def after_sync(self) -> None:
-        taken, self._before = self._before, []
-        if not taken or self._judge is None or self._samples is None:
+        taken, self._before = self._before, None
+        if taken is None or self._judge is None:
             return
-        owners = torch.tensor(self._samples.owners(), device="cpu")
-        before, after = _joined([*taken, *self._samples.take()]).chunk(2)
+        before, after = _joined([*taken.arrays(), *self._take().arrays()]).chunk(2)
+        owners = self._sampler.owners
         self._judge.on_step(_Sample(before, owners))
         withheld = self._judge.seemingly_undone() & (after != before)
         if withheld.any():
-            self._samples.put(taken, set(owners[withheld].tolist()))
-            after = _joined(self._samples.take())
+            self._sampler.put(taken, set(owners[withheld].tolist()))
+            after = _joined(self._take().arrays())
         self._judge.on_sync(_Sample(before, owners), _Sample(after, owners))
         if self._judge.wants_vote():
             suspects = {int(owners[x.position]) for x in self._judge.report() if x.is_trained}
             self.undone = list_names([x for k, x in enumerate(self._tensors) if k in suspects])
+
+    def _take(self) -> Sample:
+        return self._sampler.take(list(self._tensors.values()))
 
     @staticmethod
     def describe(names: str, checkpoint: object) -> str:

@@ -122,13 +122,13 @@ class UndoneSyncs:
         is_back = is_changed & (change > _RATIO_MIN * left)
         counts = [tensors.bincount(x.double()) for x in (is_changed, is_back, is_undone, left > 0)]
         self._seemingly_undone = (counts[1] > _SHARE_MIN * counts[0])[tensors]
-        changed, _, undone, moved = (each.tolist() for each in counts)
-        for k in (k for k, count in enumerate(changed) if count >= _ELEMENTS_MIN / 2):
-            if moved[k]:
-                self._trained.add(k)
-            if undone[k] < _SHARE_MIN * changed[k]:
-                self._excess[k] = max(self._excess[k] - 1, 0)
-                continue
+        changed, _, undone, moved = counts
+        is_judged, is_kept = changed >= _ELEMENTS_MIN / 2, undone < _SHARE_MIN * changed
+        self._trained.update(_indices(is_judged & (moved > 0)))
+        # A Counter drops what falls to 0, so it holds only the few tensors that are in doubt.
+        if self._excess:
+            self._excess -= collections.Counter(_indices(is_judged & is_kept))
+        for k in _indices(is_judged & ~is_kept):
             self._excess[k] += 1
             positions = (is_undone & (tensors == k)).nonzero()[:, 0]
             found = zip(positions.tolist(), now[positions].tolist(), change[positions].tolist())
@@ -146,6 +146,10 @@ def keep_machines_apart(reports: Iterable[Sequence[Undone]]) -> bool:
 def _are_apart(alike: list[Undone]) -> bool:
     _, values, changes, are_trained = zip(*alike)
     return any(are_trained) and _RATIO_MIN * (max(values) - min(values)) > max(changes)
+
+
+def _indices(flags: torch.Tensor) -> list[int]:
+    return flags.nonzero()[:, 0].tolist()
 
 
 def _tensors_of(sample: Sample) -> torch.Tensor:

@@ -39,16 +39,20 @@ def matches(name: str, patterns: Sequence[str]) -> bool:
 
 
 def read_values(
-    module: torch.nn.Module, left_out: Container[str], patterns: Sequence[str]
+    module: torch.nn.Module,
+    parameters: Mapping[str, torch.Tensor],
+    left_out: Container[str],
+    patterns: Sequence[str],
 ) -> dict[str, Any]:
     """The entries that can be sent, except for those in `left_out` and those matching `patterns`.
 
     Tensors are not copied, and of a DTensor only this rank's shard is returned. Extra state is
-    wrapped in a 1-tuple.
+    wrapped in a 1-tuple. `parameters` are the module's named_parameters.
     """
-    values: dict[str, Any] = dict(module.named_parameters())
-    is_view = _lies_in(map(local_part, values.values()))  # a view is synced with its parameter
-    buffers = {k: v for k, v in module.named_buffers() if not is_view(local_part(v))}
+    values: dict[str, Any] = dict(parameters)
+    if buffers := {k: v for k, v in module.named_buffers() if k not in left_out}:
+        is_view = _lies_in(map(local_part, values.values()))  # a view is synced with its parameter
+        buffers = {k: v for k, v in buffers.items() if not is_view(local_part(v))}
     for path, part in module.named_modules():
         prefix = f"{path}." if path else ""
         for name in part._buffers.keys() - part._non_persistent_buffers_set:

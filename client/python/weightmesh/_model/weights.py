@@ -6,7 +6,7 @@ and for PyTorch modules. Many methods do nothing here, because only a module nee
 
 - To *mix* a tensor is to average it with other replicas, and an *exchange* is one such sync.
 - The *flattened model* is all distinct tensors in a row. The library names ranges of it.
-- A *piece* is a range within one tensor: (tensor index, begin, end).
+- A *span* is a range of all tensors in a row. Unlike the flattened model, that repeats tied ones.
 - The caller *lends* the weights for each call of the library. `load` prepares the memory before the
   call, which may mean float32 copies, and `store` writes the result back to the model.
 - Lending *by touch* loads and stores only the ranges that the library names through `touch`.
@@ -27,8 +27,8 @@ from typing import Any, Callable, Collection, Mapping, NamedTuple, Sequence
 from .._native import declarations as c
 from .._native import library as _library
 from .._ranks.ranks import Ranks
-from .pieces import Piece, cover, flat
-from .samples import Samples
+from .pieces import Range, cover, flat
+from .samples import Sample, Sampler
 
 
 class Tensor(NamedTuple):
@@ -84,7 +84,9 @@ class Weights:
         self.holders = Ranks()
         self._masked = set()  # the indices of the tensors that hold -inf
         self._hidden = []  # pairs (values, mask) in which 0 has replaced -inf
-        self._all_pieces = [(k, 0, math.prod(tensor.shape)) for k, tensor in enumerate(tensors)]
+        # Where each tensor begins in a span, and where the last one ends.
+        self._bounds = [0, *itertools.accumulate(math.prod(tensor.shape) for tensor in tensors)]
+        self._whole_span = 0, self._bounds[-1]
         # By touch: the ranges of the flattened model that are loaded, and written. None: all.
         self._touched = self._written = None
         self._flat = None  # the cached result of `_flattened`
@@ -133,19 +135,24 @@ class Weights:
         """The script's own tensor k, and the optimizer's float32 copy of it or None."""
         return self._value(k), None
 
-    def sample(self, is_after_call: bool) -> list:
+    def sample(self, is_after_call: bool) -> Sample:
         """A few elements of each tensor, by which the caller can detect a change.
 
         `is_after_call` says that the script has not run since `store`.
         """
-        return Samples(list(self.model.values())).take()
+        return Sampler().take(list(self.model.values()))
 
     def load(self, by_touch: bool = False) -> None:
         """Finds all tensors' present addresses. Raises ValueError if the model has changed."""
         self.loaded.stream = self._fill(self._addresses)
+        by_touch = by_touch and not self._is_loaded_in_place()
         self._touched, self._written = ([], []) if by_touch else (None, None)
         if not by_touch:
-            self._load_pieces(self._all_pieces)
+            self._load_spans([self._whole_span])
+
+    def _is_loaded_in_place(self) -> bool:
+        """Whether loading and storing do nothing, so that it does not matter what is touched."""
+        return not self._masked
 
     def touch(self, first: int = 0, count: float = math.inf, writes: bool = True) -> None:
         """The library will now use `count` elements of the flattened model. Loads the new ones."""
@@ -153,20 +160,18 @@ class Weights:
             return
         # `cover` adds the range to the list, and returns the parts that were not in it yet.
         if new := cover(self._touched, first, first + count):
-            self._load_pieces([piece for each in new for piece in self._pieces(*each)])
+            self._load_spans(self._spans(new))
         if writes:
             cover(self._written, first, first + count)
 
-    def _written_pieces(self) -> list[Piece]:
-        """The pieces that the library may have changed during this lending."""
-        if self._written is None:
-            return self._all_pieces
-        return [piece for each in self._written for piece in self._pieces(*each)]
+    def _written_spans(self) -> list[Range]:
+        """The spans that the library may have changed during this lending."""
+        return [self._whole_span] if self._written is None else self._spans(self._written)
 
-    def _load_pieces(self, pieces: Sequence[Piece]) -> None:
-        """Prepares these pieces for the library. The base class only hides their -inf."""
-        if self._masked:
-            self._hide(piece for piece in pieces if piece[0] in self._masked)
+    def _load_spans(self, spans: Sequence[Range]) -> None:
+        """Prepares these spans for the library. The base class only hides their -inf."""
+        for span in spans:
+            self._hide(self._masked, *span)
 
     def _flattened(self) -> tuple:
         """The indices of the distinct tensors, and their bounds in the flattened model."""
@@ -176,15 +181,16 @@ class Weights:
             self._flat = own, [0, *itertools.accumulate(sizes)]
         return self._flat
 
-    def _pieces(self, first: int, end: float) -> list[Piece]:
-        """Splits a range of the flattened model into pieces."""
+    def _spans(self, ranges: Sequence[tuple[int, float]]) -> list[Range]:
+        """Converts ranges of the flattened model."""
         own, bounds = self._flattened()
-        first_place = bisect.bisect_right(bounds, first) - 1
-        end_place = bisect.bisect_left(bounds, min(end, bounds[-1]))
-        return [
-            (own[n], max(first - bounds[n], 0), min(end, bounds[n + 1]) - bounds[n])
-            for n in range(first_place, end_place)
-        ]
+
+        def convert(position: int) -> int:
+            n = bisect.bisect_right(bounds, position) - 1
+            return self._bounds[own[n]] + position - bounds[n]
+
+        clipped = ((first, min(end, bounds[-1])) for first, end in ranges)
+        return [(convert(first), convert(end - 1) + 1) for first, end in clipped if first < end]
 
     def store(self) -> None:
         """Ends a lending. This base class only puts the hidden -inf back."""
@@ -242,7 +248,7 @@ class Weights:
             if k not in self._masked and all(value.shape) and value.min() == -math.inf
         ]
         self._masked.update(found)
-        self._hide(self._all_pieces[k] for k in found)
+        self._hide(found, *self._whole_span)
 
     def suspect_infinities(self) -> None:
         """Call it when another replica's weights were not finite, which a mask might explain.
@@ -254,10 +260,13 @@ class Weights:
         if is_power_of_two:
             self.hide_infinities()
 
-    def _hide(self, pieces) -> None:
-        """Replaces -inf by 0 in these pieces, and notes where, for `store`."""
-        for k, begin, end in pieces:
-            value = flat(self._value(k))[begin:end]
+    def _hide(self, tensors: Collection[int], begin: int, end: int) -> None:
+        """Replaces -inf by 0 where these tensors lie in a span, and notes where, for `store`."""
+        for k in tensors:
+            first = self._bounds[k]
+            if end <= first or self._bounds[k + 1] <= begin:
+                continue
+            value = flat(self._value(k))[max(begin - first, 0) : end - first]
             mask = value == -math.inf
             value[mask] = 0
             self._hidden.append((value, mask))

@@ -22,6 +22,9 @@ import torch
 from ..._values.values import local_part
 
 _WATCHED_MAX = 4  # parameters sampled per group, besides its last, to keep each step cheap
+# After so many steps in a row with a step hook, the optimizer's state is no longer read in each.
+# If the hooks then cease, as when torch.compile takes over, the decay of one update is missed.
+_HOOKED_STEPS_MIN = 16
 # The classes that shrink the weights by exactly lr * weight_decay. Others with similar names, such
 # as AdamWScheduleFree, shrink them less, and overcorrecting would make the weights grow.
 _DECOUPLED = re.compile(r"(Fused|Paged)?(AdamW|Muon|Lion)(\d+bit)?")
@@ -36,7 +39,9 @@ class _Group:
         self.decay = 0.0  # the sum of lr * weight_decay over its updates
         self.unread_updates = 0  # not yet in `decay`, because reading the rate would sync a GPU
         self.was_called = False  # the step hook has fired in this step
-        self.counters = counters  # changes with each update: see `_counters`
+        self.hooked_steps = 0  # in how many steps in a row it has fired
+        self.counters: int | None = counters  # changes with each update: see `_counters`
+        self.ids: tuple[int, ...] = ()  # of its parameters, as of the last renewal
         self.sums: list[float] | None = None  # see `_sums`
 
 
@@ -70,11 +75,14 @@ class TrackedOptimizer:
         self.steps += 1
         self.has_updated = False
         for group, options in self._read_groups():
-            before, group.counters = group.counters, self._counters(options)
+            group.hooked_steps = group.hooked_steps + 1 if group.was_called else 0
+            relies_on_hook = group.hooked_steps > _HOOKED_STEPS_MIN
+            before = group.counters
+            group.counters = None if relies_on_hook else self._counters(options)
             if group.was_called:
                 self.has_updated, group.was_called = True, False
             # No hook has fired, but the state has changed.
-            elif before != group.counters:
+            elif before not in (None, group.counters):
                 self.has_updated = True
                 self._add_update(group, options)
 
@@ -82,8 +90,10 @@ class TrackedOptimizer:
         """The sum of some parameters' versions. A stateless optimizer leaves no other trace."""
         return sum(x._version for _, options in self._read_groups() for x in _watched(options))
 
-    def take_decays(self, unobserved_steps: int) -> list[tuple[list[torch.Tensor], float]]:
-        """Returns (parameters, their relative decay) since the last call. It may sync a GPU.
+    def take_decays(self, unobserved_steps: int) -> list[tuple[tuple[int, ...], float]]:
+        """For each group: its parameters' ids, and their relative decay since the last call.
+
+        It may sync a GPU. The ids are the same object as long as they are equal.
 
         `unobserved_steps` is the number of steps since then if no optimizer showed an update in any
         of them, and otherwise 0. A replayed CUDA graph shows none, so then the values of the
@@ -101,8 +111,7 @@ class TrackedOptimizer:
             if group.unread_updates and (factors := self._factors(options)):
                 rate, weight_decay = factors
                 group.decay += group.unread_updates * float(rate * weight_decay)
-            if group.decay:
-                found.append((options["params"], group.decay))
+            found.append((group.ids, group.decay))
             group.decay, group.unread_updates = 0.0, 0
         return found
 
@@ -115,9 +124,12 @@ class TrackedOptimizer:
         sizes = [len(options["params"]) for options in groups]
         if sizes != self._sizes:
             self._sizes, self._groups = sizes, [_Group(self._counters(each)) for each in groups]
-            renews_ids = True
-        if renews_ids:
-            self.ids = frozenset(id(value) for options in groups for value in options["params"])
+            self.ids, renews_ids = frozenset(), True
+        ids = [tuple(map(id, options["params"])) for options in groups] if renews_ids else None
+        if ids is not None and ids != [each.ids for each in self._groups]:
+            self.ids = frozenset().union(*ids)
+            for group, own in zip(self._groups, ids):
+                group.ids = own
         return list(zip(self._groups, groups))
 
     def _factors(self, options: _Options) -> tuple[Any, ...]:
@@ -162,5 +174,11 @@ class TrackedOptimizer:
 
 def _watched(options: _Options) -> list[torch.Tensor]:
     """A few of the group's trained parameters. Optimizers often hold frozen ones, too."""
-    values = [value for value in options["params"] if value.requires_grad]
+    sample = _sample(options["params"])
+    if all(value.requires_grad for value in sample):  # this spares most steps a look at all of them
+        return sample
+    return _sample([value for value in options["params"] if value.requires_grad])
+
+
+def _sample(values: list[torch.Tensor]) -> list[torch.Tensor]:
     return values[:: len(values) // _WATCHED_MAX + 1] + values[-1:]

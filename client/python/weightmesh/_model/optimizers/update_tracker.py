@@ -10,13 +10,13 @@ accumulation calls it for each micro-batch.
 
 from __future__ import annotations
 
-import ctypes
 import logging
 from collections.abc import Sequence
 
 import torch
 
 from ..._base.advice import ABOUT_MESH_CALLS
+from .decay_sums import DecaySums, GroupDecay
 from .optimizers import Optimizers
 
 _log = logging.getLogger("weightmesh")
@@ -36,7 +36,7 @@ class UpdateTracker:
     def __init__(self, optimizers: Optimizers, tensors: int) -> None:
         self.sums_decay = False  # set by the Mesh under "auto"
         self._optimizers = optimizers
-        self._decays = (ctypes.c_double * tensors)()
+        self._decays = DecaySums(tensors)
         self._steps = self._summed_at = 0  # the present step, and that of the last sum
         self._version = 0  # the sum of some parameters' autograd versions
         self._updates: int | None = 0  # counted from _FIRST_STEP on; None once the check is done
@@ -50,40 +50,34 @@ class UpdateTracker:
             has_updated = not self._optimizers.idle_steps or self._version != before
             self._count(self._updates + 1 if has_updated else self._updates)
 
+    def stop_counting(self) -> None:
+        """No warning about calls of Mesh.step will follow."""
+        self._updates = None
+
     def note_versions(self) -> None:
         """Call it after a sync has raised the parameters' versions, so that this is no update."""
         if self._updates is not None:
             self._version = sum(each.version() for each in self._optimizers.tracked)
 
-    def decays(
-        self, tensors: Sequence[torch.Tensor], masters: Sequence[torch.Tensor | None]
-    ) -> int | None:
+    def set_tensors(self, tensors: Sequence[torch.Tensor]) -> None:
+        """Call it before `decays`, and whenever a tensor has been replaced or has moved."""
+        self._decays.set_tensors(tensors)
+
+    def decays(self, masters: Sequence[torch.Tensor | None] | None) -> int | None:
         """Returns the address of a C array with each tensor's summed decay; None if not wanted.
 
-        `masters` has the optimizer's float32 copy of each tensor, or None.
+        `masters` has the optimizer's float32 copy of each tensor, if any tensor may have one.
         """
-        if self.sums_decay and self._steps > self._summed_at:
-            self._add_decays(tensors, masters, self._steps - self._summed_at)
+        if self.sums_decay and (steps := self._steps - self._summed_at) > 0:
+            unobserved_steps = steps if self._optimizers.idle_steps >= steps else 0
+            groups = [
+                GroupDecay(ids, each.may_be_wrapper, share)
+                for each in sorted(self._optimizers.tracked, key=lambda one: one.may_be_wrapper)
+                for ids, share in each.take_decays(unobserved_steps)
+            ]
+            self._decays.add(groups, masters or ())
             self._summed_at = self._steps
-        return ctypes.addressof(self._decays) if self.sums_decay else None
-
-    def _add_decays(
-        self, tensors: Sequence[torch.Tensor], masters: Sequence[torch.Tensor | None], steps: int
-    ) -> None:
-        """Adds the decay of the last `steps` steps to the sums."""
-        unobserved_steps = steps if self._optimizers.idle_steps >= steps else 0
-        lost: dict[int, float] = {}  # by the id of a parameter: the share by which it has shrunk
-        for each in sorted(self._optimizers.tracked, key=lambda one: one.may_be_wrapper):
-            for parameters, share in each.take_decays(unobserved_steps):
-                for key in map(id, parameters):
-                    known = lost.get(key, 0.0)
-                    # A wrapper repeats its inner optimizer's decay, which must not count twice.
-                    lost[key] = max(known, share) if each.may_be_wrapper else known + share
-        for k, (value, master) in enumerate(zip(tensors, masters)):
-            if master is not None:
-                self._decays[k] += lost.get(id(master)) or lost.get(id(value), 0.0)
-            elif value.element_size() > 2:  # half precision rounds the decay away
-                self._decays[k] += lost.get(id(value), 0.0)
+        return self._decays.address if self.sums_decay else None
 
     def _count(self, updates: int) -> None:
         """Warns at the end of the window. A replayed CUDA graph shows no updates, and is exempt."""

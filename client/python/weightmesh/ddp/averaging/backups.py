@@ -15,10 +15,12 @@ from __future__ import annotations
 import contextlib
 import mmap
 import tempfile
+from typing import Callable
 from collections.abc import Collection, Iterator
 
 import torch
 
+from ..._model.rows import Snapshot
 from ..._storage.capture import NoRoom, check_room
 from ..base.errors import refuse
 from .replica import Replica
@@ -36,35 +38,36 @@ class Backups:
     def __init__(self, watch: WeightWatch, replica: Replica, local_rank: int) -> None:
         self._watch, self._replica = watch, replica
         self._has_global_model = local_rank == 0 or replica.is_sharded
-        self._copy: list[torch.Tensor] = []  # in the order of WeightWatch.parameters
-        # Each running statistic, with its values before and after the last average.
-        self._statistics: list[tuple[torch.Tensor, torch.Tensor, torch.Tensor]] = []
+        # Returns the old weights, in the order of WeightWatch.parameters.
+        self._copy: Callable[[], list[torch.Tensor]] | None = None
+        # The running statistics, with their values before and after the last average.
+        self._statistics: tuple[list[torch.Tensor], Snapshot, Snapshot] | None = None
 
     @contextlib.contextmanager
     def averaging(self, statistics: Collection[torch.Tensor]) -> Iterator[None]:
         """Surrounds an average, and notes how it changes these running statistics."""
-        before = [each.clone() for each in statistics]
+        tensors = list(statistics)
+        before = Snapshot(tensors)
         yield
-        self._statistics = [(each, old, each.clone()) for each, old in zip(statistics, before)]
+        self._statistics = tensors, before, Snapshot(tensors)
 
     def before_average(self, now: WeightSample) -> None:
         """Copies the weights to the host's memory, or else to its disk."""
         if self._watch.has_undone_average(now):
             self.redo_average(now)
         elif self._has_global_model:
-            self._copy.clear()
-            parameters = self._watch.parameters
+            self._copy, parameters = None, self._watch.parameters
+            size = sum(each.nbytes for each in parameters)
             try:
                 # Require room for two copies, as the script may be about to make its own.
-                check_room(2 * parameters)
-                self._copy = [each.detach().to("cpu", copy=True) for each in parameters]
+                check_room(torch.empty(2 * size, dtype=torch.uint8, device="meta"))
+                self._copy = Snapshot(parameters, "cpu").tensors
             except NoRoom:
                 with contextlib.suppress(OSError):  # few scripts need the copy
-                    self._copy = _copy_to_disk(parameters)
+                    self._copy = _copy_to_disk(parameters).copy
 
     def free(self) -> None:
-        self._copy.clear()
-        self._statistics.clear()
+        self._copy = self._statistics = None
 
     def redo_average(self, now: WeightSample) -> bool:
         """Writes the average back into weights that the script has restored from a backup.
@@ -74,8 +77,10 @@ class Backups:
         watch = self._watch
         if (restored := watch.restored(now)) is None:
             return False
-        for own, old, averaged in self._statistics:
-            own.data.copy_(torch.where(own == old, averaged, own))
+        if self._statistics is not None:
+            statistics, before, after = self._statistics
+            for own, old, averaged in zip(statistics, before.tensors(), after.tensors()):
+                own.data.copy_(torch.where(own == old, averaged, own))
         # These parameters have exactly their values from before the average.
         outdated = restored.outdated_parameters()
         is_sparse_edit = restored.has_mostly_old_elements()
@@ -84,7 +89,7 @@ class Backups:
             # Restored elements get the average. An element that a clamp or a mask has set keeps its
             # value. After an edit of all elements, such as a decay, the edit is added to the
             # average.
-            copies = dict(zip(map(id, watch.parameters), self._copy))
+            copies = dict(zip(map(id, watch.parameters), self._copy()))
             for own, averaged in self._replica.global_values(watch.parameters):
                 value, old = own.detach().cpu(), copies[id(own)]
                 edited = value if is_sparse_edit else value - old + averaged

@@ -10,6 +10,7 @@ part, and then passes it on to the others.
 
 from __future__ import annotations
 
+import functools
 from typing import Any, Callable
 from collections.abc import Sequence
 
@@ -17,6 +18,7 @@ import torch
 import torch.distributed as dist
 
 from ..._model.module import ModuleWeights
+from ..._model.rows import send_packed
 from ..._model.sharded_module import ShardWeights, sharded_parts
 from ..._ranks.process_group import ProcessGroupRanks
 from ..._values.values import local_part
@@ -90,11 +92,18 @@ class MachineShards(ShardWeights):
 
     def pass_on(self) -> None:
         """Sends each shared part from its owner to its other holders. All local ranks call it."""
+        routes: dict[tuple[int, tuple[int, ...]], list[torch.Tensor]] = {}
         for value, owner, holders in self._shared:
-            # The optimizer's float32 master copy, if there is one, is sent too.
-            for each in (value, *self._masters([value])):
-                if each is not None:
-                    self._send(local_part(each).data, owner, holders)
+            routes.setdefault((owner, tuple(holders)), []).append(value)
+        for (source, targets), values in routes.items():
+            # The optimizer's float32 master copies, if there are any, are sent too.
+            data = [local_part(x).data for x in (*values, *self._masters(values)) if x is not None]
+            send = functools.partial(self._send_all, source, list(targets))
+            send_packed(data, send, receives=source != self.shard)
+
+    def _send_all(self, owner: int, holders: list[int], tensors: Sequence[torch.Tensor]) -> None:
+        for each in tensors:
+            self._send(each, owner, holders)
 
     def _send(self, data: torch.Tensor, owner: int, holders: list[int]) -> None:
         """Copies `data` from the local rank `owner` to the other `holders`."""

@@ -151,6 +151,7 @@ class Replica(Mesh):
         # the tensors' version counters unchanged, so that autograd still accepts that graph.
         self._weights.allows_open_graphs = True
         self._training.run_steps = config.length
+        self._training.takes_samples = False  # the script writes the checkpoints
 
     def _read_weights(self, *arguments: Any) -> ModuleWeights:
         """Overrides Mesh: wraps the model for the library. Unlike Mesh, it takes any DeviceMesh."""
@@ -162,6 +163,7 @@ class Replica(Mesh):
         else:
             weights = ModuleWeights(model, frozen, masters, local, share_moments)
         weights.undoing = None  # the ranks judge that together, in their votes
+        weights.stop_advising()
         if os.environ.get(_GPU_COPIES_VARIABLE) != "1":  # the script may fill its GPU
             weights.keep_copies_on_host()
         return weights

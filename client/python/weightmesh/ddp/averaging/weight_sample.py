@@ -14,7 +14,7 @@ from collections.abc import Sequence
 
 import torch
 
-from ..._model.samples import Samples
+from ..._model.samples import Sample, Sampler
 from ..._values.packing import checksum
 from ..._values.values import local_part
 from .votes import Edit
@@ -23,27 +23,29 @@ from .votes import Edit
 class WeightSample:
     """Taking a sample does not wait for the GPU, but comparing two does."""
 
-    def __init__(self, parts: list[torch.Tensor], owners: torch.Tensor, traces: list[int]) -> None:
-        self._parts = parts  # the sampled elements, still on their devices
+    def __init__(self, sample: Sample, owners: torch.Tensor, traces: list[int]) -> None:
+        self._sample = sample
         self.owners = owners  # for each element, the index of its parameter
         self._traces = traces  # the addresses of all parameters, and then their version counters
 
     @functools.cached_property
     def values(self) -> torch.Tensor:
         """All elements in one float64 tensor on the host, with 0 for NaN and infinity."""
-        return torch.cat([each.cpu().double() for each in self._parts]).nan_to_num(0, 0, 0)
+        parts = [each.cpu().double() for each in self._sample.arrays()]
+        return torch.cat(parts).nan_to_num(0, 0, 0)
 
     @property
     def precision(self) -> float:
         """The relative rounding error of the coarsest type among the parameters."""
-        return max(torch.finfo(each.dtype).eps for each in self._parts)
+        return max(torch.finfo(each.dtype).eps for each in self._sample.arrays())
 
     @property
     def digest(self) -> str | None:
         return checksum(self.values)
 
     def equals(self, other: WeightSample) -> bool:
-        return other is self or torch.equal(self.values, other.values)
+        is_copy = other is self or self._sample.is_copy_of(other._sample)
+        return is_copy or torch.equal(self.values, other.values)
 
     def distances(self, other: WeightSample) -> torch.Tensor:
         """The Euclidean distance within each parameter."""
@@ -91,13 +93,13 @@ class WeightSampler:
     def __init__(self, parameters: Sequence[torch.Tensor]) -> None:
         self._parameters = parameters
         self._is_sharded = any(local_part(each) is not each for each in parameters)
-        self._addresses: list[int] = []
+        self._sampler = Sampler()
+
+    def parts(self) -> Sequence[torch.Tensor]:
+        """Under FSDP2 these are this rank's shards, which a load may replace."""
+        return list(map(local_part, self._parameters)) if self._is_sharded else self._parameters
 
     def take(self) -> WeightSample:
-        parts = list(map(local_part, self._parameters)) if self._is_sharded else self._parameters
-        addresses = list(map(torch.Tensor.data_ptr, parts))
-        if addresses != self._addresses:  # the first call, or the script has assigned to `.data`
-            self._addresses, self._samples = addresses, Samples(parts)
-            self._owners = torch.tensor(self._samples.owners(), device="cpu")
+        sample = self._sampler.take(self.parts())
         versions = [each._version for each in self._parameters]
-        return WeightSample(self._samples.take(), self._owners, addresses + versions)
+        return WeightSample(sample, self._sampler.owners, self._sampler.addresses + versions)

@@ -37,7 +37,6 @@ from typing import Callable, NamedTuple
 
 import torch
 
-from ..._values.values import local_part
 from ..script.passes import Passes
 from .lasting_edits import LastingEdits
 from .restored_weights import RestoredWeights
@@ -110,7 +109,7 @@ class WeightWatch:
     @property
     def parameters(self) -> list[torch.Tensor]:
         """Under FSDP2 these are this rank's shards, which a load may replace."""
-        return list(map(local_part, self._trained))
+        return list(self._sampler.parts())
 
     @property
     def baseline(self) -> WeightSample:

@@ -15,6 +15,7 @@ rank's place in the job, and reaches the other machines.
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import zlib
 from typing import NamedTuple
 from collections.abc import Iterable, Mapping, Sequence
@@ -22,7 +23,8 @@ from collections.abc import Iterable, Mapping, Sequence
 import torch
 
 from ..._mesh.options import find_names, make_options
-from ..._model.samples import Samples
+from ..._model.rows import SMALL_ELEMENTS, pack, sort_into_packs
+from ..._model.samples import Sampler, middle
 from ..._native import declarations as c
 from ..._native.transfer import Transfer, TransferError
 from ..._native.waiting import Waiting
@@ -57,8 +59,8 @@ class Fingerprint(NamedTuple):
     @staticmethod
     def of(parameters: Sequence[torch.Tensor]) -> Fingerprint:
         doubles = [each for each in parameters if each.dtype == torch.float64]
-        # `Samples` picks a few elements of each tensor, at the same places on all machines.
-        parts = Samples(doubles).take() if doubles else []
+        # `Sampler` picks a few elements of each tensor, at the same places on all machines.
+        parts = Sampler().take(doubles).arrays() if doubles else []
         sample = [value for part in parts for value in part.nan_to_num(0, 0, 0).tolist()]
         return Fingerprint(
             parameter_checksum(each for each in parameters if each.dtype != torch.float64),
@@ -71,17 +73,27 @@ class Fingerprint(NamedTuple):
         return self.checksum == other.checksum and all(abs(a - b) <= tolerance for a, b in pairs)
 
 
+@torch.no_grad()
 def parameter_checksum(parameters: Iterable[torch.Tensor]) -> int:
-    """A checksum computed on each parameter's device, so that no model is copied to the host.
+    """A checksum that is equal on any device, and for which no model is copied to the host.
 
-    It sums the bits as integers, which gives the same result on any device. A sum would miss a
-    permutation, so a few single elements are included.
+    Small tensors and the summaries of large ones go to the host together, with few waits for a GPU.
     """
-    parts = map(local_part, parameters)
-    bits = [x.detach().view(_AS_INTEGERS[x.dtype]) for x in parts if x.dtype in _AS_INTEGERS]
-    sums = [int(each.sum(dtype=each.dtype)) for each in bits]
-    elements = [Samples([each]).take()[0].tolist() for each in bits]
-    return zlib.crc32(repr([sums, elements]).encode())
+    parts = (x for x in map(local_part, parameters) if x.dtype in _AS_INTEGERS)
+    small = [y for x in parts for y in ([x] if x.numel() < SMALL_ELEMENTS else _summarize(x))]
+    # A checksum for each type does not depend on where one pack ends and the next begins.
+    checksums = dict.fromkeys(_AS_INTEGERS, 0)
+    for indices in sort_into_packs(small):
+        whole = pack([small[k] for k in indices]).cpu()
+        memory = ctypes.string_at(whole.data_ptr(), whole.nbytes)
+        checksums[whole.dtype] = zlib.crc32(memory, checksums[whole.dtype])
+    return zlib.crc32(repr(list(checksums.values())).encode())
+
+
+def _summarize(tensor: torch.Tensor) -> list[torch.Tensor]:
+    """The sum of its bits as integers, and a few elements, because a sum misses a permutation."""
+    bits = tensor.detach().view(_AS_INTEGERS[tensor.dtype])
+    return [bits.sum(dtype=bits.dtype).view(tensor.dtype), middle(tensor)]
 
 
 def buffer_checksum(buffers: NamedTensors) -> str | None:
