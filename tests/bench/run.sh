@@ -62,6 +62,7 @@ declare -A rows_of=(
   [host_copies]="host-copies"
   [gpu_counts]="global-waits global-bus"
   [checkpoints]="checkpoint"
+  [step_overhead]="python"
   [core_bench]="schedule core-steps"
   [spot_bench]="spot-goodput"
   [pull_bench]="pull"
@@ -78,7 +79,7 @@ benchmarks=()
 gpu=
 if ldconfig -p | grep -q 'libcuda\.so\.1'; then gpu=gpu_bench; fi  # only where there is a driver
 for benchmark in $gpu memory_bench fragment_bench global_bench owner_bench protocol_bench \
-                 core_bench spot_bench pull_bench link_bench process_bench checkpoints \
+                 core_bench spot_bench pull_bench link_bench process_bench checkpoints step_overhead \
                  overlap_pace membership_bench churn_bench join_bench mesh_bench model_bench host_copies gpu_counts; do
   for beginning in ${rows_of[$benchmark]}; do
     if [[ "$beginning" == "$only"* || "$only" == "$beginning"* ]]; then
@@ -113,7 +114,7 @@ build_benchmarks() (
     # The others measure functions within their own process.
     case "$benchmark" in
       memory_bench|fragment_bench|global_bench|owner_bench|protocol_bench|core_bench|pull_bench|link_bench) ;;
-      checkpoints|host_copies|gpu_counts) targets+=(weightmeshd weightmesh) ;;
+      checkpoints|step_overhead|host_copies|gpu_counts) targets+=(weightmeshd weightmesh) ;;
       model_bench) targets+=(weightmeshd weightmeshctl weightmesh letter_trainer) ;;
       *) targets+=(weightmeshd gossip_trainer) ;;
     esac
