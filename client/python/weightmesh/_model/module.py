@@ -2,6 +2,7 @@
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import logging
 import operator
 from typing import Mapping
@@ -244,7 +245,7 @@ class ModuleWeights(Weights):
             return None
         return torch.cuda.current_stream(self._device).cuda_stream
 
-    def _place(self, addresses, places, masters):
+    def _place(self, addresses: ctypes.Array, places: list, masters: list) -> None:
         """The tensors are new or have moved. Checks them, and makes the copies that they need."""
         move_mapped(self._owners, self._module)  # the trainer may have assigned to `data`
         places[0] = list(map(torch.Tensor.data_ptr, self._values))
@@ -252,6 +253,7 @@ class ModuleWeights(Weights):
             self._check(k, value, masters[k])
         # The other ranks only check, so that all raise an error.
         model = map(Placed, self._bounds, self._values, masters) if self.holders.rank == 0 else ()
+        self._copies = Copies(self._device, [])  # frees the old ones first
         self._copies = Copies(self._device, list(model))
         self.optimizers.note_masters(masters)
         self._updates.set_tensors(self._owners)
