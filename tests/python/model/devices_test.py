@@ -9,6 +9,7 @@ MeshTest starts a real daemon, and its `train` runs work(mesh, model) on one thr
 *consensus* is an exact average of all replicas' weights, as from an all-reduce.
 """
 
+import gc
 import math
 import os
 import unittest
@@ -126,6 +127,7 @@ class Costs(MeshTest):
             return work.waits, model[4][0].item()
 
         models = [filled(1, tensors=5) for _ in range(2)]
+        gc.collect()  # otherwise a tensor of an earlier test may be freed during this one
         before = torch.cuda.memory_allocated()
         options = {"local_steps": 1, "local_steps_from": 0, "outer_momentum": 0.5, "outer_rate": 1}
         self.assertEqual(self.train(models, work, **options), [(0, 1 + 2 + 0.5 * 2)] * 2)
