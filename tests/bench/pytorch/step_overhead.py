@@ -10,7 +10,6 @@ give the difference. The rows `python-mesh-` give the time of Mesh.step in a scr
 from __future__ import annotations
 
 import argparse
-import gc
 import json
 import os
 import statistics
@@ -126,20 +125,22 @@ def train_with_mesh(name: str) -> Figures:
     case = MESH_CASES[name]
     torch.manual_seed(0)
     model = case.model()
-    optimizer = torch.optim.AdamW(model.parameters(), foreach=True)
+    optimizer = torch.optim.AdamW(model.parameters(), fused=True)
+    parameters = list(model.parameters())
+    gradients = torch.empty(sum(map(torch.numel, parameters)), dtype=case.dtype)
+    for each, part in zip(parameters, gradients.split(list(map(torch.numel, parameters)))):
+        each.grad = part.view_as(each)
     seconds = []
     with weightmesh.Mesh(model, local_steps=case.local_steps, state={"adam": optimizer}) as mesh:
         torch.manual_seed(mesh.seed)
-        for _ in mesh.until(STEPS // 2, total=100 * STEPS):
-            for each in model.parameters():
-                each.grad = torch.randn_like(each)
+        for _ in mesh.until(STEPS, total=100 * STEPS):
+            gradients.normal_()
             optimizer.step()
-            gc.collect(0)
             began = time.thread_time()
             mesh.step()
             seconds.append(time.thread_time() - began)
-    fours = [statistics.mean(seconds[k : k + 4]) for k in range(2, len(seconds), 4)]
-    return {"step": 1000 * statistics.median(fours)}
+    fours = [statistics.mean(seconds[k : k + 4]) for k in range(0, len(seconds), 4)]
+    return {"step": 1000 * statistics.median(fours), "mean": 1000 * statistics.mean(seconds)}
 
 
 def launch(name: str, *launcher: str) -> Figures:
@@ -180,7 +181,9 @@ def ddp_rows(name: str) -> Iterator[Row]:
 def mesh_rows(name: str) -> Iterator[Row]:
     case, own = MESH_CASES[name], launch(name, "weightmesh", "run", "--local=2")
     what = "processor time of Mesh.step on the training thread"
-    yield Row(name, what, own["step"], "less", case.bar, f"{case.tensors:,} tensors", unit="ms")
+    # The checks for common mistakes are frequent at first, and get ever rarer.
+    detail = f"{case.tensors:,} tensors; the first {STEPS} steps average {own['mean']:.0f} ms"
+    yield Row(name, what, own["step"], "less", case.bar, detail, unit="ms")
 
 
 def main() -> None:
