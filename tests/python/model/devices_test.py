@@ -21,6 +21,7 @@ import gpus
 from meshes import MeshTest, in_threads
 
 from weightmesh._model import devices, pieces
+from weightmesh._model.module import ModuleWeights
 from weightmesh._values.values import Simplifier
 
 STREAMS = {"local_steps": 4, "local_steps_from": 0, "fragments": 4, "wire": "mod8"}
@@ -93,6 +94,18 @@ class Costs(MeshTest):
             with self.mesh(filled(1, tensors, dtype=torch.half), "a", run_id=str(tensors)) as mesh:
                 found.append(work_of_steps(mesh, 1).operators)
         self.assertEqual(found[0], found[1])
+
+    def test_small_tensors_reach_their_host_copies_with_one_wait(self):
+        self.enterContext(gpus.old_driver())
+        self.addCleanup(devices._find_obstacle.cache_clear)
+        for dtype in torch.float32, torch.bfloat16:
+            model = filled(1, tensors=20, dtype=dtype)
+            weights = ModuleWeights(model, frozen=False, master_weights=None)
+            with gpus.Work() as work, weights.lent():
+                for copy in weights.all():
+                    copy += 1
+            self.assertEqual((weights.has_host_copies, work.waits), (True, 1))
+            self.assertEqual(set(torch.cat(list(model)).detach().cpu().tolist()), {2})
 
     def test_a_save_fetches_one_tensor_at_a_time_into_a_file_for_the_cpu(self):
         path, spy = self.new_folder() / "model.pt", mock.patch("torch.save", wraps=torch.save)
