@@ -3,6 +3,7 @@
 
 # The same objects for tests, which reach inside.
 add_library(weightmesh_client_objects OBJECT
+  src/api/bulk_functions.cc
   src/api/course_calls.cc
   src/api/course_functions.cc
   src/api/dealer_functions.cc
@@ -15,6 +16,10 @@ add_library(weightmesh_client_objects OBJECT
   src/base/spare_cores.cc
   src/base/status.cc
   src/base/version.cc
+  src/bulk/pipeline.cc
+  src/bulk/plan.cc
+  src/bulk/reduction.cc
+  src/bulk/window.cc
   src/consensus/call_rules.cc
   src/consensus/consensus.cc
   src/course/course_driver.cc
@@ -151,7 +156,7 @@ set_target_properties(weightmesh_client_objects PROPERTIES
 # Equal bits on every CPU target, see src/kernels/kernels.h; -O3 for the vectorizer, where anything is
 # optimized at all.
 target_compile_options(weightmesh_client_objects PRIVATE -ffp-contract=off ${weightmesh_most_optimized})
-set_source_files_properties(src/kernels/kernels.cc src/kernels/code_kernels.cc
+set_source_files_properties(src/bulk/reduction.cc src/kernels/kernels.cc src/kernels/code_kernels.cc
   PROPERTIES COMPILE_OPTIONS $<$<NOT:$<CONFIG:Debug>>:-O3>)
 if(CMAKE_SYSTEM_PROCESSOR MATCHES "^(x86_64|AMD64)$")
   target_sources(weightmesh_client_objects PRIVATE

@@ -62,6 +62,9 @@ enum class MessageType : uint16_t {
   // collective.h
   kAgentRequest = 19,
   kAgentAnswer = 20,
+  // bulk.h
+  kBulkRequest = 21,
+  kBulkNotes = 22,
 };
 
 struct MessageHeader {

@@ -6,8 +6,8 @@
 //   daemon -> agent    kAgentAnswer    any number of kNotice, then one other answer
 //
 // The machines of a job form a *world*. Each is a *member* with a node rank, as in torchrun. The
-// only collective is an all-gather of bytes. After kGatherFirst, and after a reconnection, the
-// agent repeats its request.
+// only collective here is an all-gather of bytes; bulk.h moves the data of large ones. After
+// kGatherFirst, and after a reconnection, the agent repeats its request.
 //
 // A machine may come late, or return after a failure. If the script's training loop lets it join,
 // it gets the *join info*, opaque bytes from the others' agents. If the loop is *restartable*
@@ -138,6 +138,8 @@ struct RequestOptions {
   uint64_t step_us = 0;     // the usual time of a step, without waits
   uint64_t timeout_ms = 0;  // how long the others wait for this script; 0: forever
   uint64_t saved_step = 0;  // of the script's last checkpoint, wherever that is; 0: none
+  // 1: since the last answer the script has been moving the data of a large collective (bulk.h).
+  uint64_t has_moved_data = 0;
   // For kBegin, each 0 or 1:
   uint64_t restarts = 0;     // the loop is restartable, unless it has join info
   uint64_t keeps_going = 0;  // it trains on without a lost machine

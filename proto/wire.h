@@ -34,6 +34,9 @@ constexpr uint64_t kChunkAcknowledged = kFirstWeights - 2;
 // The same of a request for the next datagram of a mailbox (mail.h). Its `round` is the most bytes
 // that the reader takes, and that of the data is their number.
 constexpr uint64_t kDatagram = kFirstWeights - 3;
+// The same of a request for a chunk of a large collective (bulk.h). Its `round` is the chunk's tag.
+// With the tag 0 it only asks whether the other window exists.
+constexpr uint64_t kBulk = kFirstWeights - 4;
 
 // A bit of PullRequestFrame::remaining_ms. The reader accepts the data in pieces.
 constexpr uint32_t kTakesPush = uint32_t{1} << 31;

@@ -11,6 +11,8 @@ add_library(weightmesh_core STATIC
   base/hash.cc
   base/ids.cc
   base/rate_meter.cc
+  bulk/bulk_window.cc
+  bulk/bulk_windows.cc
   collective/gather_rules.cc
   collective/backup_rules.cc
   collective/loss_rules.cc

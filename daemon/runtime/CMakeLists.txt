@@ -13,6 +13,7 @@ add_library(weightmesh_edges STATIC
   attach/snapshot_devices.cc
   attach/trainer_port.cc
   attach/trainers.cc
+  attach/trainers_sides.cc
   attach/transfer_windows.cc
   loop/core_loop.cc
   loop/data_events.cc

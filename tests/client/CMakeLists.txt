@@ -29,6 +29,7 @@ target_compile_definitions(client_tests PRIVATE WEIGHTMESH_VERSION="${PROJECT_VE
 weightmesh_tests(client_sweeps CI outer_rule same_data_watch share_reach site_reach stream_reach
   LIBRARIES weightmesh_client_objects LABELS core OPTIMIZED)
 
+weightmesh_tests(client_bulk QUICK pipeline reduction LIBRARIES weightmesh_client_objects LABELS core)
 weightmesh_tests(client_dealing QUICK dealer LIBRARIES weightmesh_client_objects LABELS core)
 weightmesh_tests(client_course QUICK course interval_choice save_policy surplus CI course_simulation slowdown
   SOURCES course/course_world.cc LIBRARIES weightmesh_client_objects LABELS core)

@@ -41,5 +41,6 @@ weightmesh_tests(sim
 weightmesh_tests(sim_ddp CI collective fleet stalls LIBRARIES weightmesh_sim LABELS core OPTIMIZED)
 
 # These also run the decisions of the client library.
+weightmesh_tests(sim_bulk CI bulk LIBRARIES weightmesh_sim weightmesh_client_objects LABELS core)
 weightmesh_tests(sim_library CI calls global global_books global_join global_script SOURCES trainers/calling_trainer.cc
   LIBRARIES weightmesh_sim weightmesh_client_objects LABELS core OPTIMIZED)

@@ -101,9 +101,11 @@ void LocalMember::Take(const Request& request) {
     SendAnswer({.type = AnswerType::kRefused, .text = std::move(fault)});
     return Leave();
   }
-  // A series of peeks counts as one wait.
+  // A series of peeks counts as one wait, and so does a large collective.
+  const bool has_moved_data = request.options.has_moved_data != 0;
   const bool continues_wait = request.options.type == RequestType::kPeek && IsPeeking();
-  if (!continues_wait) waits_since_ = context_->now();
+  if (!continues_wait && !has_moved_data) waits_since_ = context_->now();
+  if (has_moved_data) waited_ += context_->now() - answered_at_;
   request_ = request.options;
   has_open_request_ = true;
   requested_at_ = unawaited_at_ = context_->now();

@@ -64,7 +64,7 @@ void Mailboxes::End(AttachId attach, const std::string& reason) {
 
 // Lets each mailbox update its members and timeouts, and frees the closed ones that are idle.
 void Mailboxes::Follow() {
-  absl::Duration delay;
+  absl::Duration delay = chunk_delay_;
   for (auto& [attach, mailbox] : mailboxes_) {
     mailbox.Tick();
     delay = std::max(delay, mailbox.longest_delay());

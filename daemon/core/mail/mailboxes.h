@@ -44,7 +44,9 @@ class Mailboxes {
   // members may have changed, and several times a second.
   void Follow();
   // Set while a script's collectives use the same link, whose queue must then be shorter.
-  void SetShared(bool is_shared) {
+  // `chunk_delay` is how long their chunks take at present.
+  void SetShared(bool is_shared, absl::Duration chunk_delay) {
+    chunk_delay_ = chunk_delay;
     for (auto& [attach, mailbox] : mailboxes_) mailbox.SetShared(is_shared);
   }
 
@@ -55,6 +57,7 @@ class Mailboxes {
   NodeContext* const context_;
   const LocalReplicas& replicas_;
   std::map<AttachId, Mailbox> mailboxes_;  // by the mailbox's connection
+  absl::Duration chunk_delay_;
 };
 
 }  // namespace weightmesh

@@ -19,6 +19,7 @@
 #include "daemon/core/messages/steering.h"
 #include "daemon/core/messages/swim_actions.h"
 #include "proto/attach.h"
+#include "proto/bulk.h"
 #include "proto/exact_mean.h"
 #include "proto/mail.h"
 #include "proto/outcome.h"
@@ -169,6 +170,12 @@ struct AnswerAgent {
   std::shared_ptr<const collective::Answer> answer;
 };
 
+// For a rank with a window for large collectives.
+struct PassBulkNote {
+  AttachId attach{};
+  bulk::Note note;
+};
+
 // --- data plane ---
 
 // Transport::Pull into inbox buffer `buffer` of `attach`, segment request.segment. The first
@@ -177,7 +184,7 @@ struct StartPull {
   PullRequest request;
   AttachId attach{};
   uint32_t buffer = 0;
-  uint32_t chunk_bytes = 0;  // not 0: `buffer` is a slot of a transfer or a mailbox
+  uint32_t chunk_bytes = 0;  // not 0: `buffer` is a slot of a window
 };
 struct CancelPull {
   RequestId request_id{};
@@ -193,7 +200,7 @@ struct StartSend {
   AttachId attach{};
   SlotId slot{};
   SendId send_id{};
-  uint32_t chunk_bytes = 0;  // not 0: `slot` is one of a transfer or a mailbox
+  uint32_t chunk_bytes = 0;  // not 0: `slot` is one of a window
 };
 struct CutLink {  // Transport::Disconnect with force
   NodeId node;
@@ -299,7 +306,7 @@ using Action = std::variant<AdmitReplica, RefuseAttach, ReportProgress, StartRep
                             Gossip, AnswerGossip, swim::IndirectProbe, swim::AnswerIndirectProbe,
                             Connect, KeepMembers, KeepGeneration, Drained, EndDaemon, Log,
                             NotifyLauncher, AssignTask, EndTransfer, ShowScalars, ShowMembership,
-                            PassNote, AnswerSteer, AnswerAgent, SendMemberMessage>;
+                            PassNote, AnswerSteer, AnswerAgent, SendMemberMessage, PassBulkNote>;
 using Actions = std::vector<Action>;
 
 }  // namespace weightmesh

@@ -15,6 +15,7 @@
 #include "daemon/core/messages/scalars.h"
 #include "daemon/core/messages/swim_actions.h"
 #include "daemon/core/messages/sync_message.h"
+#include "proto/bulk.h"
 #include "proto/exact_mean.h"
 #include "proto/mail.h"
 #include "proto/outcome.h"
@@ -178,6 +179,17 @@ struct MailReported {
 struct AgentRequested {
   AttachId attach{};
   std::shared_ptr<const collective::Request> request;
+};
+
+// A rank of such a script has a window of `slots` for large collectives (proto/bulk.h). EndTransfer
+// and FreeArena follow at its end.
+struct BulkRequested {
+  AttachId attach{};
+  uint32_t slots = 0;
+};
+struct BulkNoted {
+  AttachId attach{};
+  std::vector<bulk::Note> notes;
 };
 
 // --- data plane (transport.h) ---
@@ -351,6 +363,6 @@ using Event = std::variant<
     SeedsFound, DrainRequested, TimerFired, ArenaReady, MeetingRequested, CopyTaskDone,
     LaunchChanged, PullAgainRequested, TransferRequested, TransferReported, ScalarsRead,
     MailboxRequested, MailNoted, MailReported, TrainerReported, SteerRequested, AgentRequested,
-    MemberMessageReceived, MemberMessageEnded, ProgressWatched>;
+    MemberMessageReceived, MemberMessageEnded, ProgressWatched, BulkRequested, BulkNoted>;
 
 }  // namespace weightmesh

@@ -68,9 +68,19 @@ inline bool IsAboutDatagram(const PullRequest& request) {
   return request.oldest_round == Round{wire::kDatagram};
 }
 
+inline bool IsAboutBulk(const PullRequest& request) {
+  return request.oldest_round == Round{wire::kBulk};
+}
+
+// Whether the source may hold the request for long, without any answer.
+inline bool IsParked(const PullRequest& request) {
+  return IsAboutDatagram(request) || IsAboutBulk(request);
+}
+
 // Whether data of `round` is what `request` asked for.
 inline bool Accepts(const PullRequest& request, Round round) {
   if (IsAboutDatagram(request)) return round != kNoRound && round <= request.round;
+  if (IsAboutBulk(request)) return round != kNoRound && round == request.round;
   if (IsAboutChunk(request))
     return request.oldest_round == Round{wire::kChunk} && round == request.round;
   if (CopiesFirstWeights(request)) return round == request.round;

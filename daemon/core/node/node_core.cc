@@ -118,7 +118,7 @@ void NodeCore::Impl::On(const LeaveRequested& event) {
 }
 
 void NodeCore::Impl::On(const TrainerGone& event) {
-  if (ddp_members_.On(event)) return;
+  if (ddp_members_.On(event) || bulk_.On(event)) return;
   if (mailboxes_.On(event) || transfers_.On(event) || attaching_.Forget(event.attach)) return;
   LocalReplica* replica = replicas_.Find(event.attach);
   if (replica == nullptr || replica->gone()) return;
@@ -199,6 +199,7 @@ void NodeCore::Impl::On(const PullRequested& event) {
   const PullRequest& request = event.request;
   mesh_.FrameCame(request.peer);
   if (IsAboutChunk(request)) return transfers_.On(event);
+  if (IsAboutBulk(request)) return bulk_.On(event);
   if (IsAboutDatagram(request)) {
     if (!mailboxes_.Pass(event)) Emit(AnswerPull{AnswerTo(request, wire::Verdict::kDead)});
     return;
@@ -225,14 +226,14 @@ void NodeCore::Impl::On(const PullCancelled& event) {
 void NodeCore::Impl::On(const PullAnswered& event) {
   const PullAnswer& answer = event.answer;
   mesh_.FrameCame(answer.peer);
-  if (mailboxes_.Pass(event)) return;
+  if (mailboxes_.Pass(event) || bulk_.On(event)) return;
   ObserveRound(answer.run_key, answer.newest_round, answer.peer);
   replicas_.PullAnswered(answer);
   transfers_.Pass(event);
 }
 
 void NodeCore::Impl::On(const struct PullEnded& event) {
-  if (mailboxes_.Pass(event)) return;
+  if (mailboxes_.Pass(event) || bulk_.On(event)) return;
   const std::optional<LocalReplicas::OpenPull> pull = replicas_.TakePull(event.request_id);
   if (!pull.has_value()) return transfers_.Pass(event);
   if (event.end == PullEnd::kLanded) mesh_.FrameCame(pull->peer);
@@ -240,7 +241,7 @@ void NodeCore::Impl::On(const struct PullEnded& event) {
 }
 
 void NodeCore::Impl::On(const SendEnded& event) {
-  if (mailboxes_.Pass(event)) return;
+  if (mailboxes_.Pass(event) || bulk_.On(event)) return;
   replicas_.SendEnded(event.send_id, event.sent);
   transfers_.Pass(event);
 }
@@ -259,6 +260,7 @@ void NodeCore::Impl::On(const LinkReady& event) {
   }
   transfers_.Follow();
   mailboxes_.Follow();
+  bulk_.Advance();
 }
 
 // --- syncs ---
@@ -300,7 +302,8 @@ void NodeCore::Impl::TickRuns() {
   for (auto& [attach, replica] : replicas_) replica->FollowLead();
   transfers_.Tick();
   ddp_members_.Tick();
-  mailboxes_.SetShared(ddp_members_.HasRecentCollective());
+  bulk_.Tick();
+  mailboxes_.SetShared(ddp_members_.HasRecentCollective(), bulk_.longest_delay());
   mailboxes_.Follow();
   joining_.TellInvitations();
   steering_.Tick();

@@ -14,6 +14,7 @@
 #include "daemon/core/admission/joining.h"
 #include "daemon/core/admission/namesakes.h"
 #include "daemon/core/admission/start_gate.h"
+#include "daemon/core/bulk/bulk_windows.h"
 #include "daemon/core/collective/local_members.h"
 #include "daemon/core/context/node_context.h"
 #include "daemon/core/job/job.h"
@@ -128,6 +129,8 @@ class NodeCore::Impl final : public NodeContext, private MeshHost {
   void On(const AgentRequested& event) { ddp_members_.On(event); }
   void On(const MemberMessageReceived& event) { ddp_members_.On(event); }
   void On(const MemberMessageEnded& event) { ddp_members_.On(event); }
+  void On(const BulkRequested& event) { bulk_.On(event); }
+  void On(const BulkNoted& event) { bulk_.On(event); }
   // Events of the data plane.
   void On(const PullRequested& event);
   void On(const PullCancelled& event);
@@ -167,6 +170,7 @@ class NodeCore::Impl final : public NodeContext, private MeshHost {
   TransferTable transfers_{options_.site, this, &runs_};
   Mailboxes mailboxes_{this, &replicas_};
   collective::LocalMembers ddp_members_{this};
+  BulkWindows bulk_{this};
 
   // What happens to them.
   Job job_{options_.launch, this, &runs_, &ddp_members_};

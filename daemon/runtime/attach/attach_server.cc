@@ -212,6 +212,10 @@ void AttachServer::OnHeader(AttachId id, Connection* connection) {
        (connection->stage == Stage::kHello && header.payload_bytes <= kReadBytes))) {
     return;
   }
+  const bool is_of_bulk =
+      (connection->stage == Stage::kHello && type == MessageType::kBulkRequest) ||
+      (connection->stage == Stage::kBulk && type == MessageType::kBulkNotes);
+  if (is_of_bulk && header.payload_bytes <= bulk::kOpenNotesMax * sizeof(bulk::Note)) return;
   if (is_of_mailbox && header.payload_bytes <= mail::kNotesMax * sizeof(mail::Note)) return;
   if (is_of_transfer && header.payload_bytes <= transfer::kMessageBytesMax) return;
   if (connection->stage == Stage::kHello && type == MessageType::kAttachRequest) {
@@ -260,6 +264,7 @@ void AttachServer::OnMessage(AttachId id, Connection* connection) {
     return OnLaterMessage(id, connection, std::move(payload));
   const auto type = static_cast<MessageType>(connection->reader.header().type);
   if (type == MessageType::kAgentRequest) return OnAgentMessage(id, connection, payload);
+  if (type >= MessageType::kBulkRequest) return OnBulkMessage(id, connection, payload);
   if (type >= MessageType::kMailRequest) return OnMailMessage(id, connection, payload);
   if (type != MessageType::kAttachRequest) return OnTransferMessage(id, connection, payload);
   attach::AttachRequest request;
@@ -406,6 +411,7 @@ void AttachServer::Forget(AttachId id, absl::string_view reason) {
     case Stage::kTransfer:
     case Stage::kMailbox:
     case Stage::kAgent:
+    case Stage::kBulk:
     case Stage::kLeaving:
       return handler_->OnClosed(id, reason);
     case Stage::kLingering:

@@ -22,6 +22,7 @@
 #include "daemon/runtime/loop/executor.h"
 #include "daemon/runtime/loop/timer.h"
 #include "proto/attach.h"
+#include "proto/bulk.h"
 #include "proto/collective.h"
 #include "proto/mail.h"
 #include "proto/steering.h"
@@ -57,6 +58,9 @@ class AttachHandler {
   virtual void OnMailReport(AttachId id, const mail::Report& report) = 0;
   // The same for a --ddp member, whose first request is kEnter.
   virtual void OnAgentRequest(AttachId id, collective::Request request) = 0;
+  // The same for the window of a --ddp rank.
+  virtual void OnBulk(AttachId id) = 0;
+  virtual void OnBulkNotes(AttachId id, std::vector<bulk::Note> notes) = 0;
   // The attachment has ended: the trainer is gone, has violated the protocol, or does not read.
   // Called exactly once for each OnAttach, unless Close was called before. `reason` is for the log.
   virtual void OnClosed(AttachId id, absl::string_view reason) = 0;
@@ -101,7 +105,7 @@ class AttachServer {
   void SendLeaveReply(AttachId id);
   void SendBlob(AttachId id, absl::string_view blob);
   void SendTask(AttachId id, const transfer::Task& task);
-  void SendMail(AttachId id, attach::MessageType type, absl::string_view rows) {
+  void SendRows(AttachId id, attach::MessageType type, absl::string_view rows) {
     Send(id, type, rows, {});
   }
   void SendAgentAnswer(AttachId id, const collective::Answer& answer);
@@ -123,6 +127,7 @@ class AttachServer {
     kTransfer,   // the handler knows it as a transfer
     kMailbox,    // or as a mailbox
     kAgent,      // or as a --ddp member
+    kBulk,       // or as the window of a --ddp rank
     kLeaving,    // the handler knows that it leaves
     kLingering,  // ended: the trainer reads the last messages, before the deadline
   };
@@ -154,6 +159,7 @@ class AttachServer {
   void OnLaterMessage(AttachId id, Connection* connection, std::string payload);
   // attach_server_sides.cc: connections that are no replica.
   void OnAgentMessage(AttachId id, Connection* connection, const std::string& payload);
+  void OnBulkMessage(AttachId id, Connection* connection, const std::string& payload);
   void OnMailMessage(AttachId id, Connection* connection, const std::string& payload);
   void OnTransferMessage(AttachId id, Connection* connection, const std::string& payload);
 

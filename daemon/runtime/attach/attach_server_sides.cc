@@ -1,9 +1,10 @@
 // The part of AttachServer, the server of the daemon's Unix socket, for the connections that are
-// not a trainer's main one. There are three kinds:
+// not a trainer's main one. There are four kinds:
 //
 // - a *transfer*, by which a trainer copies state exactly to or from others;
 // - a *mailbox*, through which a trainer with a global model sends and receives updates;
-// - the *agent* of `weightmesh run --ddp`, which asks for collectives across machines.
+// - the *agent* of `weightmesh run --ddp`, which asks for collectives across machines;
+// - a rank of such a job, which moves the data of large collectives.
 //
 // A new connection is in the stage kHello, and has a deadline for its first message. That message
 // sets its kind and lifts the deadline. The functions here decode and validate each message, and
@@ -71,6 +72,15 @@ void AttachServer::OnAgentMessage(AttachId id, Connection* connection, const std
   // The result of an all-gather is much larger than any other answer on this socket.
   connection->writer.RaiseLimitBy(collective::kGatherBytesMax);
   handler_->OnAgentRequest(id, std::move(request));
+}
+
+// The first message is the request for the window, and all later ones have notes.
+void AttachServer::OnBulkMessage(AttachId id, Connection* connection, const std::string& payload) {
+  if (connection->stage == Stage::kBulk)
+    return handler_->OnBulkNotes(id, mail::Decode<bulk::Note>(payload));
+  connection->stage = Stage::kBulk;
+  connection->deadline = absl::InfiniteFuture();
+  handler_->OnBulk(id);
 }
 
 void AttachServer::SendAgentAnswer(AttachId id, const collective::Answer& answer) {

@@ -37,8 +37,7 @@ void MessageReader::CheckHeader() {
     fault_ = Fault::kVersion;
   } else if (header_.payload_bytes > attach::kPayloadBytesMax) {
     fault_ = Fault::kTooLong;
-  } else if (type < attach::MessageType::kAttachRequest ||
-             type > attach::MessageType::kAgentAnswer) {
+  } else if (type < attach::MessageType::kAttachRequest || type > attach::MessageType::kBulkNotes) {
     fault_ = Fault::kHeader;
   }
 }

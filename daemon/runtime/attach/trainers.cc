@@ -7,7 +7,6 @@
 #include <utility>
 
 #include "absl/strings/str_cat.h"
-#include "daemon/core/base/clean_text.h"
 #include "daemon/mem/founding.h"
 
 namespace weightmesh {
@@ -337,47 +336,6 @@ void Trainers::Run(const FreeArena& action) {
   DropPort(action.attach);
 }
 
-void Trainers::OnTransfer(AttachId id, transfer::Request request) {
-  if (!IsCleanText(request.run_id) || !IsCleanText(request.replica_name)) {
-    return Refuse(id, attach::ReplyCode::kInvalid,
-                  "run_id or replica_name has control characters, or is not UTF-8");
-  }
-  const TransferWindows::Shape shape = windows_.ShapeOfTransfer();
-  OpenWindow(id, shape, TransferRequested{id, std::move(request), shape.slots});
-}
-
-void Trainers::OnMailbox(AttachId id, const mail::Request& request) {
-  OpenWindow(id, {2 * request.slots, request.slot_bytes}, MailboxRequested{id, request});
-}
-
-void Trainers::OnNotes(AttachId id, std::vector<mail::Note> notes) {
-  feed_(MailNoted{id, std::move(notes)});
-}
-
-void Trainers::OnMailReport(AttachId id, const mail::Report& report) {
-  feed_(MailReported{id, report});
-}
-
-void Trainers::Run(const ShowMembership& action) {
-  if (server_ == nullptr) return;
-  server_->SendMail(action.attach, attach::MessageType::kMailMembership,
-                    mail::Encode(action.members));
-}
-
-void Trainers::Run(const PassNote& action) {
-  if (server_ == nullptr) return;
-  server_->SendMail(action.attach, attach::MessageType::kMailNotes,
-                    mail::Encode(std::vector{action.note}));
-}
-
-void Trainers::OnAgentRequest(AttachId id, collective::Request request) {
-  feed_(AgentRequested{id, std::make_shared<const collective::Request>(std::move(request))});
-}
-
-void Trainers::Run(const AnswerAgent& action) {
-  if (server_ != nullptr) server_->SendAgentAnswer(action.attach, *action.answer);
-}
-
 void Trainers::OpenWindow(AttachId id, TransferWindows::Shape shape, Event opened) {
   const auto done = [this, id, opened = std::move(opened)](const absl::Status& status) {
     opening_.erase(id);
@@ -393,20 +351,6 @@ void Trainers::OpenWindow(AttachId id, TransferWindows::Shape shape, Event opene
   };
   opening_.insert(id);
   if (const absl::Status made = windows_.Open(id, shape, done); !made.ok()) done(made);
-}
-
-void Trainers::OnReport(AttachId id, transfer::Report report) {
-  feed_(TransferReported{id, std::move(report)});
-}
-
-void Trainers::Run(const AssignTask& action) {
-  if (server_ != nullptr) server_->SendTask(action.attach, action.task);
-}
-
-void Trainers::Run(const EndTransfer& action) {
-  if (server_ == nullptr) return;
-  server_->SendReply(action.attach, {action.code, action.message});
-  server_->Close(action.attach);
 }
 
 MemoryRegion Trainers::MemoryOf(const StartPull& action) const {

@@ -62,6 +62,7 @@ class Trainers final : public AttachHandler, public SlotKeeper {
   void Run(const EndTransfer& action);
   void Run(const ShowMembership& action);
   void Run(const PassNote& action);
+  void Run(const PassBulkNote& action);
   void Run(const AnswerAgent& action);
 
   // The memory that the action moves.
@@ -100,6 +101,8 @@ class Trainers final : public AttachHandler, public SlotKeeper {
   void OnNotes(AttachId id, std::vector<mail::Note> notes) override;
   void OnMailReport(AttachId id, const mail::Report& report) override;
   void OnAgentRequest(AttachId id, collective::Request request) override;
+  void OnBulk(AttachId id) override;
+  void OnBulkNotes(AttachId id, std::vector<bulk::Note> notes) override;
   void OnClosed(AttachId id, absl::string_view reason) override;
   void OnRefused(absl::string_view reason) override;
 

@@ -10,6 +10,7 @@
 #include <utility>
 
 #include "cuda/host_device.h"
+#include "proto/bulk.h"
 #include "proto/transfer.h"
 
 namespace weightmesh {
@@ -24,13 +25,21 @@ struct TransferWindows::Window {
 };
 
 TransferWindows::Shape TransferWindows::ShapeOfTransfer() const {
+  return FitToBudget(1, transfer::kWindowSlots, transfer::kSlotBytes);
+}
+
+TransferWindows::Shape TransferWindows::ShapeOfBulk() const {
+  return FitToBudget(bulk::kSlotsMin, bulk::kSlotsMax, bulk::kSlotBytes);
+}
+
+TransferWindows::Shape TransferWindows::FitToBudget(uint32_t slots_min, uint32_t slots_max,
+                                                    uint64_t slot_bytes) const {
   // A window takes at most this fraction of the free budget, because the transfer's other trainers
   // may be on this daemon, too.
   constexpr uint64_t kFreeBudgetDivisor = 16;
   const uint64_t free_bytes = budget_->limit().bytes - budget_->taken();
-  const uint64_t fitting = free_bytes / kFreeBudgetDivisor / transfer::kSlotBytes;
-  return {static_cast<uint32_t>(std::clamp<uint64_t>(fitting, 1, transfer::kWindowSlots)),
-          transfer::kSlotBytes};
+  const uint64_t fitting = free_bytes / kFreeBudgetDivisor / slot_bytes;
+  return {static_cast<uint32_t>(std::clamp<uint64_t>(fitting, slots_min, slots_max)), slot_bytes};
 }
 
 absl::Status TransferWindows::Open(AttachId attach, Shape shape,

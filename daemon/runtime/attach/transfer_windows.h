@@ -30,6 +30,8 @@ class TransferWindows {
   };
   // The shape for a new transfer. It has fewer slots if the budget is short.
   Shape ShapeOfTransfer() const;
+  // Likewise for the large collectives of a --ddp rank (proto/bulk.h).
+  Shape ShapeOfBulk() const;
 
   // Allocates a window, and begins to register it. That can take long, so `done` gets its result
   // later. ResourceExhausted: there is no memory for the window.
@@ -43,6 +45,8 @@ class TransferWindows {
 
  private:
   struct Window;
+
+  Shape FitToBudget(uint32_t slots_min, uint32_t slots_max, uint64_t slot_bytes) const;
 
   ArenaBudget* const budget_;
   ArenaRegistry* const registry_;

@@ -266,7 +266,7 @@ void DataPlane::OnEvent(DataPath path, const Event& event) {
 
 // Without a link the local transport ends the pull as failed.
 void DataPlane::Pull(const PullRequest& request, const MemoryRegion& landing) {
-  const std::optional<DataPath> path = trials_->Ask(request.peer, !IsAboutDatagram(request));
+  const std::optional<DataPath> path = trials_->Ask(request.peer, !IsParked(request));
   (path.has_value() ? transport(*path) : &local_)->Pull(request, landing);
 }
 

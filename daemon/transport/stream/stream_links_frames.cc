@@ -100,9 +100,9 @@ void StreamLinks::Pull(const PullRequest& request, const MemoryRegion& landing) 
   const auto [pull, is_new] =
       pulls_.emplace(request.request_id, OpenPull{request, landing, end->id});
   WEIGHTMESH_CHECK(is_new, "a request id was used twice");
-  // A request for a datagram may stay open for long, so it does not count in the link's rate until
-  // its data begins (see SetExpected).
-  SetExpected(&pull->second, !IsAboutDatagram(request));
+  // A parked request may stay open for long, so it does not count in the link's rate until its data
+  // begins (see SetExpected).
+  SetExpected(&pull->second, !IsParked(request));
   ++end->transfers;
   const auto frame = MakeRequestFrame(link->peer.send_token, request, /*takes_push=*/true);
   Write(end, &frame, frame.bytes());

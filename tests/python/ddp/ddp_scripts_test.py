@@ -8,6 +8,7 @@ unit tests.
 """
 
 import os
+import re
 import sys
 import unittest
 from unittest import mock
@@ -37,7 +38,7 @@ class Scripts(DdpTest):
 
     def test_two_machines_of_two_ranks(self):
         compiles = ["compiled"]
-        scripts = "collectives", "large_collectives", "adversaries", *compiles
+        scripts = "collectives", "large_collectives", "reductions", "adversaries", *compiles
         scripts += "compresses", "evaluates"
         cache = {"TORCHINDUCTOR_CACHE_DIR": str(self.folder / "compiler")}
         launch = self.ddp("--local=2", "--nproc-per-node=2", PLAIN, *scripts, **cache)
@@ -51,6 +52,8 @@ class Scripts(DdpTest):
         for rank in ranks:
             (unequal,) = self.notes(rank, "error")
             self.assertRegex(unequal, r"plain_scripts.py:\d+, but rank . calls all_reduce")
+        self.assert_equal_on(ranks, "noise")
+        self.assert_equal_on(ranks, "reductions")
         self.assert_equal_on(ranks, "adversaries")
         self.assert_equal_on(ranks, "compressed")
         for event in compiles:
@@ -64,7 +67,7 @@ class Scripts(DdpTest):
         launches = [
             self.ddp(
                 *(f"--socket={daemon.socket}", "--nnodes=2", "-m", PLAIN.stem),
-                *("collectives", "uneven", "evaluates"),
+                *("collectives", "large_collectives", "uneven", "evaluates"),
                 WEIGHTMESH_RUN_ID="job",
                 JOB_COMPLETION_INDEX=str(k),
                 PYTHONPATH=path,
@@ -73,9 +76,16 @@ class Scripts(DdpTest):
         ]
         for launch in launches:
             self.assert_healthy(launch)
+        self.assert_equal_on(range(2), "noise")
         self.assert_equal_on(range(2), "round")
         self.assert_equal_on(range(2), "uneven")
         self.assert_evaluates_common_model(range(2), 2)
+
+    def test_large_collectives_outlive_a_failure_of_the_data_path(self):
+        launch = self.ddp("--local=2", PLAIN, "loses_a_window")
+        self.assert_ends(launch, 0, "the data path has failed: on rank 1, the test has closed it")
+        slow = set(re.findall(r"(\w+) at \S+ sends its data through", launch.errors()))
+        self.assertEqual(slow, {"all_reduce", "all_gather"})
 
     def test_what_cannot_be_right_is_refused_with_its_cause(self):
         self.assert_ends(self.ddp("--local=2", PLAIN, "wrong"), 0)

@@ -156,7 +156,7 @@ class Unusual(DdpTest):
         self.assert_ends(launch, 1, "the last average has failed")
         self.assertEqual(torch.load(self.folder / RESCUED)["weight"].tolist(), [2, 1])
 
-    def test_a_rank_that_dies_between_two_pieces_is_replaced_as_a_whole(self):
+    def test_a_rank_that_dies_amid_a_large_gather_is_replaced_as_a_whole(self):
         launch = self.ddp("--local=3", "--keep-going", UNUSUAL, "dies_within_a_gather")
         self.assert_ends(launch, 9, "is an estimate without rank 1")
         self.assertEqual(self.assert_equal_on([0, 2], "gathered"), [[[1], [1], [3]]])

@@ -13,10 +13,13 @@ alone can trigger it. The triggers are:
 """
 
 import copy
+import functools
+import hashlib
 import json
 import os
 import sys
 import time
+from unittest import mock
 
 import torch
 from torch import distributed as dist
@@ -127,7 +130,7 @@ def collectives():
 
 
 def large_collectives():
-    """Checks collectives so large that they travel in chunks, which end within a rank's part."""
+    """Checks collectives so large that they take the data paths, in chunks of other bounds."""
 
     def own(rank=RANK):
         return torch.arange(SIZE * 700_001, dtype=torch.int32).view(SIZE, -1) * (rank + 1)
@@ -137,6 +140,19 @@ def large_collectives():
     assert value.equal(everyones.sum(0).int())
     dist.all_gather(list(found := torch.zeros_like(everyones)), own())
     assert found.equal(everyones)
+    found.zero_()[RANK] = own()
+    dist.all_gather_into_tensor(found.view(-1), found[RANK].view(-1))  # in place
+    assert found.equal(everyones)
+    dist.gather(-own(), list(found) if RANK == 1 else None, 1)
+    assert found.equal(-everyones if RANK == 1 else everyones)
+    dist.reduce(value := own(), 1)
+    assert value.equal(everyones.sum(0).int() if RANK == 1 else own())
+    dist.reduce_scatter(row := own()[0], list(own()))
+    assert row.equal(everyones.sum(0).int()[RANK])
+    dist.broadcast((value := own()).t(), SIZE - 1)
+    assert value.equal(own(SIZE - 1))
+    dist.all_reduce(noise := torch.randn(100_000, generator=torch.Generator().manual_seed(RANK)))
+    note("noise", hashlib.sha256(noise.numpy()).hexdigest())
     dist.scatter(value, list(everyones) if RANK == 1 else None, 1)
     assert value.equal(own())
     dist.all_to_all_single(value, own())
@@ -145,6 +161,48 @@ def large_collectives():
     dist.all_gather_object(found := [None] * SIZE, texts[RANK])
     assert found == texts
     note("large_collectives", True)
+
+
+def reductions():
+    """Checks each operation on each type against PyTorch's arithmetic, for small and large data."""
+    of_all = {"SUM": torch.add, "PRODUCT": torch.mul, "MIN": torch.minimum, "MAX": torch.maximum}
+    bitwise = {"BAND": torch.bitwise_and, "BOR": torch.bitwise_or, "BXOR": torch.bitwise_xor}
+    floats = torch.float16, torch.bfloat16, torch.float32, torch.float64, torch.float8_e5m2
+    integers = torch.bool, torch.uint8, torch.int8, torch.int16, torch.int32, torch.int64
+    torch.manual_seed(0)
+    numbers = torch.randint(-9, 10, (SIZE, 140_000))
+    for dtype in (*floats, *integers):
+        folds = {**of_all, "AVG": torch.add} if dtype in floats else {**of_all, **bitwise}
+        for count, names in (100, folds), (140_000, ["SUM", "MAX"]):
+            values = numbers[:, :count].to(dtype)
+            for name in names:
+                wanted = functools.reduce(
+                    folds[name], values.float() if dtype in floats else values
+                )
+                wanted = (wanted / SIZE if name == "AVG" else wanted).to(dtype)
+                dist.all_reduce(value := values[RANK].clone(), getattr(dist.ReduceOp, name))
+                assert value.double().equal(wanted.double()), (dtype, name, count)
+    dist.all_reduce(value := numbers[RANK] * (1 + 2j))
+    assert value.equal(numbers.sum(0) * (1 + 2j))
+    note("reductions", True)
+
+
+def loses_a_window():
+    """Rank 1's data path fails amid each large collective, which must then take the slow path."""
+    window = sys.modules["weightmesh._native.bulk"]
+
+    def fail(self, seconds):
+        self.close()
+        raise window.WindowError("the test has closed it")
+
+    with mock.patch.object(window.Window, "run", fail if RANK == 1 else window.Window.run):
+        dist.all_reduce(value := torch.arange(300_000) + RANK)
+        assert value.equal(SIZE * torch.arange(300_000) + sum(range(SIZE)))
+        parts = [torch.zeros(100_000) for _ in range(SIZE)]
+        dist.all_gather(parts, torch.full([100_000], RANK + 1.0))
+        assert [each.unique().tolist() for each in parts] == [[k + 1] for k in range(SIZE)]
+    dist.broadcast(value := torch.full([100_000], RANK), 1)  # through a new window
+    assert value.unique().tolist() == [1]
 
 
 def evaluates():

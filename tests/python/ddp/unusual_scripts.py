@@ -435,7 +435,7 @@ def fails_to_average():
 
 
 def dies_within_a_gather():
-    """Rank 1 dies after the gather's first chunk. Rank 0's data must replace all of its data."""
+    """Rank 1 dies while the gather's data moves. Rank 0's data must replace all of its data."""
     if RANK == 1:
         sys.modules["weightmesh.ddp.base.reports"].Progress.show = lambda *unused: os._exit(9)
     own = torch.full([3_000_000], float(RANK + 1))

@@ -43,6 +43,8 @@ class RecordingHandler : public AttachHandler {
   void OnAgentRequest(AttachId /*id*/, collective::Request /*request*/) override {}
   void OnMailReport(AttachId /*id*/, const mail::Report& /*report*/) override {}
   void OnNotes(AttachId id, std::vector<mail::Note>) override { Note("notes", id); }
+  void OnBulk(AttachId id) override { Note("window", id); }
+  void OnBulkNotes(AttachId id, std::vector<bulk::Note> /*notes*/) override { Note("notes", id); }
   void OnClosed(AttachId id, absl::string_view reason) override {
     Note("closed: " + std::string(reason), id);
   }

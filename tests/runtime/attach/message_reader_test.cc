@@ -66,7 +66,7 @@ TEST(MessageReaderTest, TellsFaultsApart) {
   EXPECT_EQ(FaultOf(GoodHeader(MessageType::kAttachRequest, attach::kPayloadBytesMax + 1)),
             Fault::kTooLong);
   EXPECT_EQ(FaultOf(GoodHeader(MessageType{0}, 1)), Fault::kHeader);
-  EXPECT_EQ(FaultOf(GoodHeader(MessageType{21}, 1)), Fault::kHeader);
+  EXPECT_EQ(FaultOf(GoodHeader(MessageType{23}, 1)), Fault::kHeader);
 }
 
 TEST(MessageReaderTest, RefusesAnOlderVersionToo) {

@@ -121,6 +121,7 @@ class SimNode final : public SlotKeeper {
   void Run(const AssignTask& action) { transfers_.at(action.attach)(action); }
   void Run(const ShowMembership& action) { transfers_.at(action.attach)(action); }
   void Run(const PassNote& action) { transfers_.at(action.attach)(action); }
+  void Run(const PassBulkNote& action) { transfers_.at(action.attach)(action); }
   void Run(const AnswerAgent& action) { transfers_.at(action.attach)(action); }
   void Run(const EndTransfer& action) { transfers_.at(action.attach)(action); }
   void Run(const StartPull& action) { data_->StartPull(index_, action); }

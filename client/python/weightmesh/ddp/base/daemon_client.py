@@ -93,6 +93,7 @@ class Request(NamedTuple):
     value: bytes = b""
     members: tuple[int, ...] = ()  # the ranks of a LOCAL_BARRIER; empty means the whole machine
     saved_step: int = 0  # of the script's last checkpoint
+    has_moved_data: bool = False  # the time since the last reply has gone into a large collective
     # These four describe the training loop, for BEGIN.
     restarts: bool = False  # all machines restart when one comes or goes
     keeps_going: bool = False  # it trains on without a lost machine
@@ -302,9 +303,10 @@ class DaemonClient:
 
     def _send(self, request: Request) -> None:
         numbers = request.step, request.source, request.step_us, request.timeout_ms
-        of_loop = request.saved_step, request.restarts, request.keeps_going, request.needs_all
-        of_machine = request.deals, *request.work, *vars(self.report).values()
-        options = struct.pack("<24Q", request.op, *request.key, *numbers, *of_loop, *of_machine)
+        of_script = request.saved_step, request.has_moved_data, request.restarts
+        of_loop = request.keeps_going, request.needs_all, request.deals, *request.work
+        rest = *of_script, *of_loop, *vars(self.report).values()
+        options = struct.pack("<25Q", request.op, *request.key, *numbers, *rest)
         present = struct.pack(f"<Q{len(self.present)}I", len(self.present), *self.present)
         payload = options + self._membership + present + pack_strings(request.value)
         header = _HEADER.pack(_MAGIC, _VERSION, _REQUEST, len(payload), 0)

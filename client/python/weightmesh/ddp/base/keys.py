@@ -1,7 +1,7 @@
 """Key: identifies one all-gather between the machines of a `weightmesh run --ddp` job.
 
 The daemons serve all-gathers in the order of their sequence numbers, which may have gaps. There are
-two main uses. A collective of the script sends its data in *pieces*, one all-gather each. An
+two main uses. A collective of the script takes one all-gather or several, its *pieces*. An
 *average* of the machines' weights begins with an all-gather called the *vote*, and has later
 *phases*: the levels of a reduction tree, and a comparison of checksums.
 

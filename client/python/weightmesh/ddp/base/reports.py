@@ -79,6 +79,13 @@ class Reports:
                 "this an error"
             )
 
+    def on_slow_path(self, place: str, reason: str) -> None:
+        """A large collective could not use the daemons' data paths."""
+        start = f"{place} sends its data through the daemons' control port"
+        if start not in self._named:
+            self._named.add(start)
+            log(f"{start}, which is slower, because the data path has failed: {reason}")
+
     def say_once(self, text: str) -> None:
         if text not in self._named:
             self._named.add(text)

@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Callable, NoReturn
 
 from ..._base.folder import read_json
+from ..._native.bulk import WindowError
 from ..agent.hub import FOLDER_VARIABLE, SAVE_MARK, NodeInfo, connect_to_hub
 from ..base.daemon_client import NONE, Op, Reader, Reply, Request, Work
 from ..base.keys import Key
@@ -180,6 +181,24 @@ class AgentClient:
             else:
                 self._on_interrupt(reply.key)
         return reply
+
+    def wait_for_data(self, advance: Callable[[float], bool]) -> None:
+        """Calls advance(seconds), which moves the data of a large collective, until it is done.
+
+        The daemon hears of the wait meanwhile, or it would take this script for one that hangs.
+        """
+        began, self.is_waiting = time.monotonic(), True
+        try:
+            while not advance(_IDLE_SECONDS):
+                self._on_idle()
+                self.is_waiting = False
+                self.send(self.make_request(Op.PEEK)._replace(has_moved_data=True))
+                self.is_waiting = True
+        except WindowError:
+            self.is_waiting = False  # the collective goes on in another way
+            raise
+        self.is_waiting = False
+        self.waited_seconds += time.monotonic() - began
 
     def request(self, op: Op, key: Key | None = None, value: bytes = b"") -> Reply:
         return self.complete(self.make_request(op, key, value))

@@ -1,19 +1,21 @@
 """Axis: the collectives of a process group that is one dimension of a DeviceMesh.
 
 Under `weightmesh run --ddp`, collectives between machines go through the daemons, which offer only
-all-gathers among all ranks of the job. A group of some ranks on several machines, such as HSDP's
+collectives of all ranks of the job. A group of some ranks on several machines, such as HSDP's
 replicate dimension, cannot use those directly. But all groups of one dimension make their calls
-together. So a single all-gather serves them all, and each group picks its members' values.
+together. So a single collective serves them all, and each group picks its members' values.
 """
 
 from __future__ import annotations
 
 import hashlib
 from typing import Callable
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 
+from ..._native.bulk import Buffer, Reduction
 from .agent_client import AgentClient
-from .collectives import Buffer, Collectives, Selector, select_all
+from .collectives import Collectives, select_all
+from .exchange import Selector
 
 
 class Axis:
@@ -26,12 +28,18 @@ class Axis:
     def __init__(self, world: Collectives, agent: AgentClient, members: Sequence[int]) -> None:
         self._world, self._agent, self._members = world, agent, members
 
-    def all_gather(self, name: str, data: Buffer, select: Selector = select_all) -> list[Buffer]:
+    def all_gather(
+        self,
+        name: str,
+        data: Buffer,
+        select: Selector = select_all,
+        into: Sequence[memoryview] = (),
+    ) -> list[Buffer]:
+        """It leaves `into` alone, because that has no place for the other groups' data."""
         return self._of_members(self._world.all_gather(_without_sizes(name), data, select))
 
-    def all_gather_pieces(self, name: str, data: Buffer) -> Iterator[list[Buffer]]:
-        """Like all_gather, but yields the members' data chunk by chunk."""
-        return map(self._of_members, self._world.all_gather_pieces(_without_sizes(name), data))
+    def reduce(self, name: str, data: Buffer, reduction: Reduction, part: slice) -> Buffer:
+        return self._world.reduce(_without_sizes(name), data, reduction, part, self._members)
 
     def broadcast(
         self, name: str, read: Callable[[], Buffer], source: int, select: Selector = select_all

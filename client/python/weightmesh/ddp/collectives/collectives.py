@@ -1,9 +1,9 @@
-"""Collectives: all-gathers and broadcasts of bytes between all ranks of the job.
+"""Collectives: all-gathers, broadcasts and reductions of bytes between all ranks of the job.
 
 Under `weightmesh run --ddp`, every collective of torch.distributed that spans machines is built
-from these two. The machines' daemons carry the bytes, and offer only an all-gather of limited size.
-So the data travels in *pieces*, one all-gather each. The first piece begins with a Header, by which
-all ranks check that they have made the same call. There are five special cases:
+from these three. Each begins with an all-gather of the machines' daemons. That carries a Header, by
+which all ranks check that they have made the same call, and the data if it is small. An Exchange
+moves larger data. There are five special cases:
 
 - A job that deals its work may run a framework's code in a *narrowed* world, which has only the
   present ranks (present_world.py).
@@ -25,32 +25,27 @@ its first step, and `agent.plan.is_exact` stands for --exact-collectives.
 from __future__ import annotations
 
 import bisect
+import contextlib
 import itertools
 import json
 import time
 import zlib
-from typing import Callable, NamedTuple, NoReturn, TypeVar, Union
-from collections.abc import Iterator, Mapping
+from typing import Callable, NamedTuple, NoReturn, TypeVar
+from collections.abc import Iterator, Mapping, Sequence
 
+from ..._native.bulk import Buffer, Reduction, Window
 from ..base.call_site import CallSite
-from ..base.daemon_client import NONE, Op
-from ..base.keys import PIECES_MAX, Key
-from ..base.reports import Progress, Reports, name_ranks
+from ..base.daemon_client import Op
+from ..base.reports import Reports, name_ranks
 from . import known_callers, matching
 from .agent_client import AgentClient
+from .exchange import Exchange, Route, Selector
 from .matching import Header
 
 T = TypeVar("T")
-Buffer = Union[bytes, bytearray, memoryview]
 # By a hash of the call: the results of collectives before the training, each by rank.
 Recording = dict[int, list[dict[int, bytes]]]
-# From the first piece of a rank's data, the bytes of that data which the caller needs.
-Selector = Callable[[bytes], slice]
 
-# The size of one piece of all ranks together. The ranks, the agent and the daemon each hold a few
-# copies of that much. With less, a distant link would idle most of the time between two pieces.
-_PIECES_BYTES = 8 << 20
-_ELEMENT_BYTES_MAX = 16  # pieces are multiples of this, so that no tensor element is split
 # As base64 the recording must fit the daemon's limit, collective::kJoinInfoBytesMax.
 _RECORDED_BYTES_MAX = 32 << 10
 _RECORDED_OVERHEAD_BYTES = 32  # what each recorded value is charged besides its own bytes
@@ -58,11 +53,11 @@ _RECORDED_OVERHEAD_BYTES = 32  # what each recorded value is charged besides its
 _PREDICTED_CALLER = "store_flos"
 
 
-def select_all(first_piece: bytes) -> slice:
+def select_all(head: bytes) -> slice:
     return slice(None)
 
 
-def select_nothing(first_piece: bytes) -> slice:
+def select_nothing(head: bytes) -> slice:
     return slice(0)
 
 
@@ -94,14 +89,6 @@ class _Call(NamedTuple):
         return self.is_metric or known_callers.concerns_one_machine(self.site)
 
 
-class _Pieces(NamedTuple):
-    """The result of one all-gather of the daemons: each rank's data from `offset` on."""
-
-    offset: int
-    sizes: Mapping[int, int]  # of each rank's whole data
-    values: Mapping[int, bytes]  # of the ranks that have been present for all pieces so far
-
-
 class Collectives:
     """One rank's collectives. Each call blocks until it is complete.
 
@@ -110,6 +97,7 @@ class Collectives:
 
     def __init__(self, agent: AgentClient, reports: Reports, save_model: Callable[[], None]):
         self._agent, self._reports, self._save_model = agent, reports, save_model
+        self._route = Route(agent, reports, Window(), self.fail)
         # The ids of the script's lines from which all ranks have once called together.
         self._common_sites: set[int] = set()
         # A late machine gets these results in place of those of its own calls.
@@ -132,6 +120,11 @@ class Collectives:
         """A late machine is not among the members until their first collective has shown it."""
         return min(bisect.bisect_left(self.members, self._agent.rank), len(self.members) - 1)
 
+    @property
+    def _ranks(self) -> Sequence[int]:
+        """Those for which a gather has a value."""
+        return self.members if self.is_narrowed else range(self._agent.world_size)
+
     def stop_recording(self) -> None:
         """Call it when the training begins.
 
@@ -139,8 +132,18 @@ class Collectives:
         """
         self._recording_room = 0
 
-    def all_gather(self, name: str, data: Buffer, select: Selector = select_all) -> list[Buffer]:
-        """Returns the selected bytes of each rank's `data`. `name` must be equal on all ranks."""
+    def all_gather(
+        self,
+        name: str,
+        data: Buffer,
+        select: Selector = select_all,
+        into: Sequence[memoryview] = (),
+    ) -> list[Buffer]:
+        """Returns the selected bytes of each rank's `data`. `name` must be equal on all ranks.
+
+        `into` may offer a buffer for each rank's bytes, which must not overlap another rank's data.
+        The result then has those of them that were used.
+        """
         call = _Call(name, CallSite(), needs_all_ranks=name != "barrier")
         may_estimate = self._agent.nnodes > 1 and not self._agent.plan.is_exact
         # TRL gathers metrics in each step, only to log them. trl_logs.py combines the machines.
@@ -154,9 +157,12 @@ class Collectives:
             return predicted[key]
         # The predicted data travels in front of this call's, and is split off again below.
         next_data = self.predict_next_gather(call.site)
-        values = self._assemble(call, next_data + data if next_data else data, select)
+        has_same_places = not (next_data or self._stays_local(call))
+        buffers = dict(zip(self._ranks, into)) if has_same_places else {}
+        with self._exchange(call, next_data + data if next_data else data) as exchange:
+            values = exchange.select(select, buffers)
         if call.needs_all_ranks:
-            self._report_absence(call, values)
+            self._report_absence(call, list(values))
         whole = self._with_stand_ins(call, values)
         if not next_data:
             return whole
@@ -164,12 +170,23 @@ class Collectives:
         self._predicted[self._agent.collective_count, next_data] = next_result
         return [each[len(next_data) :] for each in whole]
 
-    def all_gather_pieces(self, name: str, data: Buffer) -> Iterator[list[Buffer]]:
-        """For data of one size on all ranks. Yields each piece of the present ranks."""
+    def reduce(
+        self,
+        name: str,
+        data: Buffer,
+        reduction: Reduction,
+        part: slice,
+        members: Sequence[int] = (),
+    ) -> Buffer:
+        """Returns that part of the reduction of the present ranks' `data`, which has one size.
+
+        If the ranks name their `members`, each such group has a reduction of its own.
+        """
         call = _Call(name, CallSite())
-        for pieces in self._stream(call, data):
-            yield list(pieces.values.values())
-        self._report_absence(call, pieces.values)
+        with self._exchange(call, data) as exchange:
+            result = exchange.reduce(reduction, part, members or range(self._agent.world_size))
+        self._report_absence(call, exchange.present)
+        return result
 
     def broadcast(
         self, name: str, read: Callable[[], Buffer], source: int, select: Selector = select_all
@@ -191,7 +208,7 @@ class Collectives:
         data = read() if agent.rank == source else b""
         values = self._assemble(call._replace(source=source, needs_all_ranks=False), data, select)
         if source not in values:
-            self._check_members(values)
+            self._check_members(list(values))
             self.fail_without_source(call.description)
         return values[source]
 
@@ -204,8 +221,8 @@ class Collectives:
 
     def gather_present(self, name: str, data: Buffer) -> dict[int, Buffer]:
         """For this package's own data. Returns that of the present ranks, without stand-ins."""
-        call = _Call(name, CallSite())
-        return self._join_pieces(self._exchange(call, data), data, select_all)
+        with self._meet(_Call(name, CallSite()), data) as exchange:
+            return exchange.select(select_all, {})
 
     def gather_from_nodes(self, name: str, value: T) -> dict[int, T]:
         """Returns the `value` of each present machine's first rank, by node rank, through JSON."""
@@ -216,32 +233,12 @@ class Collectives:
 
     def _assemble(self, call: _Call, data: Buffer, select: Selector) -> dict[int, Buffer]:
         """Runs a whole collective of the script, and returns the selected bytes by rank."""
-        return self._join_pieces(self._stream(call, data), data, select)
+        with self._exchange(call, data) as exchange:
+            return exchange.select(select, {})
 
-    def _join_pieces(
-        self, stream: Iterator[_Pieces], data: Buffer, select: Selector
-    ) -> dict[int, Buffer]:
-        """Returns the selected bytes of the ranks that were present throughout."""
-        kept: dict[int, tuple[range, bytearray]] = {}  # by rank: the selected range and its bytes
-        for offset, sizes, values in stream:
-            for rank, piece in values.items():
-                if offset == 0:
-                    wanted = range(sizes[rank])[select(piece)]
-                    kept[rank] = wanted, bytearray(len(wanted))
-                if rank in kept:
-                    wanted, buffer = kept[rank]
-                    # Copy the overlap of this piece and the wanted range to its place in the
-                    # buffer.
-                    part = piece[max(wanted.start - offset, 0) : max(wanted.stop - offset, 0)]
-                    start = max(offset - wanted.start, 0)
-                    buffer[start : start + len(part)] = part
-        # `values` is now the last piece, so it lacks the ranks that have died on the way.
-        whole: dict[int, Buffer] = {rank: kept[rank][1] for rank in values if rank in kept}
-        # If no rank was present throughout, this rank's own data is all there is.
-        return whole or {self._agent.rank: data[select(bytes(data[:_PIECES_BYTES]))]}
-
-    def _stream(self, call: _Call, data: Buffer) -> Iterator[_Pieces]:
-        """As `_exchange`, but it records or replays the collectives before the training."""
+    @contextlib.contextmanager
+    def _exchange(self, call: _Call, data: Buffer) -> Iterator[Exchange]:
+        """As `_meet`, but it records or replays the collectives before the training."""
         call_hash = zlib.crc32(" ".join([call.description, *call.site.functions]).encode())
         if not self._stays_local(call):
             self.before_script_call(call.place, call.needs_all_ranks and not self.is_narrowed)
@@ -249,13 +246,15 @@ class Collectives:
             # The call still keeps the local ranks together.
             self._agent.request(Op.LOCAL_BARRIER)
             values = self.recording[call_hash].pop(0)
-            yield _Pieces(0, {rank: len(each) for rank, each in values.items()}, values)
+            exchange = Exchange(self._route, call.place, data, call.source, is_local=True)
+            exchange.meet(values, {rank: len(each) for rank, each in values.items()})
+            yield exchange
             return
-        for pieces in self._exchange(call, data):
-            yield pieces
-        is_one_piece = pieces.offset == 0  # the last piece is also the first
+        with self._meet(call, data) as exchange:
+            yield exchange
         if not (self._stays_local(call) or self.is_narrowed):
-            self.has_recorded_all &= is_one_piece and self._record(call, call_hash, pieces.values)
+            is_recorded = exchange.is_small and self._record(call, call_hash, exchange.heads)
+            self.has_recorded_all &= is_recorded
 
     def _record(self, call: _Call, call_hash: int, values: Mapping[int, bytes]) -> bool:
         """Keeps a result with any data for late machines. Returns False if there is no room."""
@@ -277,46 +276,20 @@ class Collectives:
         """
         return self._agent.is_joining or call.is_machine_local
 
-    def _exchange(self, call: _Call, data: Buffer) -> Iterator[_Pieces]:
-        """Sends `data` piece by piece, and yields the pieces of all ranks.
-
-        It yields at least once, and each result has the value of at least one rank.
-        """
-        agent = self._agent
-        began = time.monotonic()
-        progress = Progress(call.place)
-        op = Op.LOCAL_GATHER if self._stays_local(call) else Op.ALL_GATHER
-        # The daemons accept only 1 / nnodes of their size limit from one machine, also for a
-        # broadcast. So the pieces of a broadcast must shrink in jobs of 32 or more machines.
-        all_ranks = agent.nnodes * max(agent.layout.sizes)
-        senders = all_ranks if call.source is None else 1 + agent.nnodes // 32
-        piece_bytes = _PIECES_BYTES // senders // _ELEMENT_BYTES_MAX * _ELEMENT_BYTES_MAX
-        source = NONE if call.source is None else agent.layout.node_of(call.source)
-        number = agent.collective_count
-
-        def gather(piece: int, value: bytes) -> dict[int, bytes]:
-            request = agent.make_request(op, Key.of_collective(number, piece), value)
-            return agent.values_by_rank(agent.complete(request._replace(source=source)))
-
+    @contextlib.contextmanager
+    def _meet(self, call: _Call, data: Buffer) -> Iterator[Exchange]:
+        """Checks that all ranks make this call. The block then moves the data."""
+        agent, began, is_local = self._agent, time.monotonic(), self._stays_local(call)
+        exchange = Exchange(self._route, call.place, data, call.source, is_local)
         own = self._header(call, len(data))
-        first = own.encode() + data[:piece_bytes]
-        received = gather(0, first) or {agent.rank: first}
-        if op == Op.ALL_GATHER:
+        first = own.encode() + exchange.head
+        received = exchange.gather(first) or {agent.rank: first}
+        if not is_local:
             agent.collective_count += 1
-        headers, values = self._match(own, received)
-        sizes = {rank: each.size for rank, each in headers.items()}
-        if (largest := max(sizes.values())) > PIECES_MAX * piece_bytes:
-            limit_mib = PIECES_MAX * piece_bytes >> 20
-            self.fail(f"{call.place} exceeds {limit_mib} MiB a rank. Split its data")
-        yield _Pieces(0, sizes, values)
-        for offset in range(piece_bytes, largest, piece_bytes):
-            progress.show(sum(min(offset, each) for each in sizes.values()), sum(sizes.values()))
-            piece = bytes(data[offset : offset + piece_bytes])
-            received = gather(offset // piece_bytes, piece)
-            # A rank that has missed one piece is left out from then on, as its data has a gap.
-            values = {k: x for k, x in received.items() if k in values} or {agent.rank: piece}
-            yield _Pieces(offset, sizes, values)
-        if op == Op.LOCAL_GATHER:
+        headers, heads = self._match(own, received)
+        exchange.meet(heads, {rank: each.size for rank, each in headers.items()})
+        yield exchange
+        if is_local:
             return
         steps = {each.step for each in headers.values()}
         # Under PyTorch's Join, different step counts are expected.
@@ -325,7 +298,7 @@ class Collectives:
         # All ranks continue with the highest count, so that their steps match again.
         agent.passes.on_collective(max(steps))
         # Report slow calls to the user. The wait for a rank that has died is not the call's fault.
-        if len(values) == agent.world_size:
+        if len(exchange.present) == agent.world_size:
             cost = min(each.waited_seconds for each in headers.values())
             self._reports.on_wait(call.place, time.monotonic() - began, cost)
 
@@ -349,7 +322,7 @@ class Collectives:
     def _match(
         self, own: Header, received: Mapping[int, bytes]
     ) -> tuple[dict[int, Header], dict[int, bytes]]:
-        """Returns the headers and the first pieces, or raises if the ranks have diverged."""
+        """Returns the headers and the heads of the data, or raises if the ranks have diverged."""
         headers, values = {}, {}
         for rank, value in received.items():
             headers[rank], values[rank] = Header.decode(value)
@@ -385,27 +358,27 @@ class Collectives:
 
         A copy, unlike a zero, keeps a mean at the right scale.
         """
-        ranks = self.members if self.is_narrowed else range(self._agent.world_size)
+        ranks = self._ranks
         if call.is_machine_local:
             # This machine's values stand in for those of every machine.
             return list(itertools.islice(itertools.cycle(values.values()), len(ranks)))
         stand_in = values[min(values)]
         return [values.get(rank, stand_in) for rank in ranks]
 
-    def _check_members(self, values: Mapping[int, Buffer]) -> None:
-        if self.is_narrowed and sorted(values) != self.members:
-            self.members = sorted(values)
+    def _check_members(self, present: Sequence[int]) -> None:
+        if self.is_narrowed and sorted(present) != self.members:
+            self.members = sorted(present)
             raise MembersChanged
 
-    def _report_absence(self, call: _Call, values: Mapping[int, Buffer]) -> None:
+    def _report_absence(self, call: _Call, present: Sequence[int]) -> None:
         """Fails if a result lacks a rank. With --keep-going it only tells the user."""
         agent = self._agent
         if call.is_machine_local:
             return
-        self._check_members(values)
-        if self.is_narrowed or len(values) == agent.world_size:
+        self._check_members(present)
+        if self.is_narrowed or len(present) == agent.world_size:
             return
-        absent = [rank for rank in range(agent.world_size) if rank not in values]
+        absent = [rank for rank in range(agent.world_size) if rank not in present]
         if agent.may_lack_ranks and not (agent.run_count or agent.is_late):
             agent.restart_before_training(deals=False)
         if agent.may_lack_ranks:

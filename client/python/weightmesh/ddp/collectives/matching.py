@@ -20,7 +20,7 @@ _NUMBERS = struct.Struct("<QQIf????Q")  # the fields of Header from `size` on
 
 
 class Header(NamedTuple):
-    """What a rank says about its call, before the first piece of its data."""
+    """What a rank says about its call, before the head of its data."""
 
     call: str  # such as "all_reduce with SUM of 3 values (torch.float32)"
     line: str  # the script's file and line, for messages

@@ -16,8 +16,9 @@ from typing import Any
 
 import torch
 
+from ..._native.bulk import Buffer
 from .axis import Axis
-from .collectives import Buffer, Collectives, select_nothing
+from .collectives import Collectives, select_nothing
 
 
 def _dump(value: object, given: dict[str, Any]) -> bytes:

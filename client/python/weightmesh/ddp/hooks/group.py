@@ -1,10 +1,10 @@
 """WorldGroup: the process group that a script gets if its ranks span machines.
 
 Under `weightmesh run --ddp`, NCCL and gloo connect only the ranks of one machine. Between machines
-there are just two operations on bytes, an all-gather and a broadcast (Collectives), which go
-through the weightmesh daemons. This class builds all of PyTorch's collectives from them.
+there are just three operations on bytes, an all-gather, a broadcast and a reduction (Collectives),
+which go through the weightmesh daemons. This class builds all of PyTorch's collectives from them.
 
-Each rank computes a result from the values of all ranks, in rank order, so all get the same bits.
+All ranks get the same bits, and half precision is summed in float32.
 Every collective is complete when its call returns. What cannot be offered, such as send and recv,
 ends the script through `refuse`.
 
@@ -18,49 +18,39 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
-import functools
 import itertools
 import struct
-from typing import Any, Callable, NoReturn, Protocol
+from typing import Any, NoReturn, Protocol
 from collections.abc import Iterator, Sequence
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from ..._native import bulk
+from ..._native.bulk import Buffer
+from ..._values.encoding import is_plain_tensor
 from ..base import internals
 from ..base.errors import PORT_ADVICE, refuse
 from ..collectives.axis import Axis
-from ..collectives.collectives import Buffer, Collectives, select_nothing
+from ..collectives.collectives import Collectives, select_nothing
+from ..collectives.exchange import SMALL_BYTES_MAX
 from ..run.rank import Rank
 from ..script.access_patterns import Access
+from ..script.models import share_memory
 
 BACKEND = "weightmesh"
 Tensors = Sequence[Tensor]
 Work = Any  # c10d's Work, the handle of a collective; its class is private to PyTorch
 _work_from_future = internals.WORK_FROM_FUTURE.get()
-_REDUCTIONS: dict[str, Callable[[Tensor, Tensor], Tensor]] = {
-    "SUM": torch.add,
-    "AVG": torch.add,
-    "PRODUCT": torch.mul,
-    "MIN": torch.minimum,
-    "MAX": torch.maximum,
-    "BAND": torch.bitwise_and,
-    "BOR": torch.bitwise_or,
-    "BXOR": torch.bitwise_xor,
-}
+_ELEMENTS = {getattr(torch, name): name for name in bulk.ELEMENTS}
+_OPERATIONS = [(getattr(dist.ReduceOp, name), name) for name in bulk.OPERATIONS]
 
 
 class _Rooted(Protocol):
     """The options of a collective with a source or a destination."""
 
     rootRank: int
-
-
-def _scaled(total: Tensor, factor: float) -> Tensor:
-    """Estimates a sum over all ranks from that of the present ones."""
-    is_exact_type = not (total.is_floating_point() or total.is_complex())
-    return (total.double() * factor).round() if is_exact_type else total * factor
 
 
 def _bytes_of(tensor: Tensor) -> memoryview:
@@ -80,17 +70,24 @@ def _concatenated(tensors: Tensors) -> Buffer:
 def _from_bytes(data: Buffer, dtype: torch.dtype) -> Tensor:
     if not data:
         return torch.empty(0, dtype=dtype, device="cpu")
-    return torch.frombuffer(data if isinstance(data, bytearray) else bytearray(data), dtype=dtype)
+    return torch.frombuffer(bytearray(data) if isinstance(data, bytes) else data, dtype=dtype)
+
+
+def _is_dense_on_host(tensor: Tensor) -> bool:
+    """Whether `_bytes_of` is the tensor's own memory."""
+    is_lazy = tensor.is_conj() or tensor.is_neg()
+    return is_plain_tensor(tensor) and tensor.is_cpu and tensor.is_contiguous() and not is_lazy
 
 
 def _write(output: Tensor, parts: Tensors) -> None:
-    """Fills `output` with the concatenation of the flat `parts`."""
+    """Fills `output` with the concatenation of the flat `parts`, unless they are there already."""
     with torch.inference_mode(output.is_inference()):
         if not output.is_contiguous():
             output.data.copy_(torch.cat(list(parts)).view(output.shape))
             return
         for target, part in zip(output.data.view(-1).split(list(map(len, parts))), parts):
-            target.copy_(part)
+            if not (_is_dense_on_host(target) and target.data_ptr() == part.data_ptr()):
+                target.copy_(part)
 
 
 def completed(outputs: Tensors, values: Tensors = ()) -> Work:
@@ -226,19 +223,21 @@ class WorldGroup(_Base):  # type: ignore[misc]
         return completed(tensors, [self._reduce("all_reduce", x, x, opts) for x in tensors])
 
     def reduce(self, tensors: Tensors, opts: _Rooted) -> Work:
-        total = self._reduce("reduce", tensors[0], tensors[0], opts)
-        return completed(tensors, [total] if self.rank() == opts.rootRank else [])
+        is_root = self.rank() == opts.rootRank
+        total = self._reduce("reduce", tensors[0], tensors[0], opts, slice(None if is_root else 0))
+        return completed(tensors, [total] if is_root else [])
 
     def reduce_scatter(
         self, outputs: Tensors, inputs: Sequence[Tensors], opts: object = None
     ) -> Work:
         whole = _from_bytes(_concatenated(inputs[0]), outputs[0].dtype)
-        total = self._reduce("reduce_scatter", outputs[0], whole, opts)
-        return completed(outputs, [total.split([each.numel() for each in inputs[0]])[self.rank()]])
+        own = self._own_part([each.numel() for each in inputs[0]])
+        return completed(outputs, [self._reduce("reduce_scatter", outputs[0], whole, opts, own)])
 
     def reduce_scatter_single(self, output: Tensor, tensor: Tensor, opts: object = None) -> Work:
-        total = self._reduce("reduce_scatter", output, tensor, opts)
-        return completed([output], [total.tensor_split(self.size())[self.rank()]])
+        count, extra = divmod(tensor.numel(), self.size())
+        own = self._own_part([count + (k < extra) for k in range(self.size())])
+        return completed([output], [self._reduce("reduce_scatter", output, tensor, opts, own)])
 
     def allgather(self, outputs: Sequence[Tensors], tensors: Tensors, opts: object = None) -> Work:
         # Refuses a gather of FSDP2's shards, or of features within a step.
@@ -311,34 +310,57 @@ class WorldGroup(_Base):  # type: ignore[misc]
                 # This rank still sends its tensor, but keeps none of the result.
                 collectives.all_gather(call, _bytes_of(tensor), select_nothing)
                 return []
-            values = collectives.all_gather(call, _bytes_of(tensor))
+            values = collectives.all_gather(
+                call, _bytes_of(tensor), into=self._receive_buffers(outputs, tensor)
+            )
         return [_from_bytes(each, tensor.dtype) for each in values]
 
-    def _reduce(self, name: str, output: Tensor, tensor: Tensor, options: object) -> Tensor:
-        """Returns the flat reduction over all ranks. Half precision is summed in float32."""
+    def _receive_buffers(self, outputs: Tensors, tensor: Tensor) -> list[memoryview]:
+        """The memory of a gather's `outputs` by rank, if large data may land there directly.
+
+        A collective that fails leaves them half written, and may have to send `tensor` again. So
+        they must be no parameters, and only this rank's own part may be that tensor.
+        """
+        size, run = tensor.nbytes, self._owner.run
+        if size <= SMALL_BYTES_MAX or sum(each.nbytes for each in outputs) != size * self.size():
+            return []
+        if not all(_is_dense_on_host(x) and x.dtype == tensor.dtype for x in outputs):
+            return []
+        if run is not None and share_memory(outputs, run.watch.parameters):
+            return []
+        parts = [x for each in outputs for x in each.detach().view(-1).split(tensor.numel())]
+        is_in_place = tensor.is_contiguous() and parts[self.rank()].data_ptr() == tensor.data_ptr()
+        if share_memory(outputs, [tensor]) and not is_in_place:
+            return []
+        is_apart = len({each.data_ptr() for each in parts}) == len(parts) == self.size()
+        return list(map(_bytes_of, parts)) if is_apart else []
+
+    def _own_part(self, sizes: Sequence[int]) -> slice:
+        begin = sum(sizes[: self.rank()])
+        return slice(begin, begin + sizes[self.rank()])
+
+    def _reduce(
+        self, name: str, output: Tensor, tensor: Tensor, options: object, part: slice = slice(None)
+    ) -> Tensor:
+        """Returns that part of the flat reduction over all ranks."""
         # Refuses gradients that the script reduces by hand.
         self._owner.guards.check_reduced(tensor)
         wanted = dist.ReduceOp.SUM if options is None else getattr(options, "reduceOp", options)
-        op = next((each for each in _REDUCTIONS if wanted == getattr(dist.ReduceOp, each)), None)
+        op = next((each for known, each in _OPERATIONS if wanted == known), None)
         if op is None or tensor.is_sparse:
             refuse("it reduces a sparse tensor, or with PREMUL_SUM", "Use SUM on a dense tensor")
         call = f"{name} with {op} of {tensor.numel()} values ({tensor.dtype})"
+        dtype = tensor.dtype
+        if dtype not in _ELEMENTS:  # such as float8, which is reduced in single precision
+            dtype = torch.complex64 if tensor.is_complex() else torch.float32
+        reduction = bulk.Reduction(_ELEMENTS[dtype], op, expected=self.size())
+        if not reduction.is_possible:
+            raise RuntimeError(f"{name} cannot apply {op} to {tensor.dtype}")
+        begin, end, _ = part.indices(tensor.numel())
+        own = slice(begin * dtype.itemsize, end * dtype.itemsize)
         with self.collective([output]) as collectives:
-            result = torch.empty(tensor.numel(), dtype=tensor.dtype, device="cpu")
-            unfilled = result
-            # Reduce chunk by chunk, so that the tensors of all ranks are never held at once.
-            for pieces in collectives.all_gather_pieces(call, _bytes_of(tensor)):
-                values = [_from_bytes(each, tensor.dtype) for each in pieces]
-                if tensor.is_floating_point() and tensor.element_size() < 4:
-                    values = [each.float() for each in values]
-                total = functools.reduce(_REDUCTIONS[op], values)
-                if op == "AVG":
-                    total = total / len(values)
-                elif op == "SUM" and len(values) < self.size():
-                    total = _scaled(total, self.size() / len(values))
-                unfilled[: len(total)] = total
-                unfilled = unfilled[len(total) :]
-        return result
+            total = collectives.reduce(call, _bytes_of(tensor.to(dtype)), reduction, own)
+        return _from_bytes(total, dtype)
 
     def _broadcast(
         self, name: str, output: Tensor, inputs: Tensors, options: _Rooted, index: int
@@ -349,7 +371,7 @@ class WorldGroup(_Base):  # type: ignore[misc]
         own = slice(index * size, (index + 1) * size)
         with self.collective([output]) as collectives:
             data = collectives.broadcast(
-                call, lambda: _concatenated(inputs), options.rootRank, lambda first_piece: own
+                call, lambda: _concatenated(inputs), options.rootRank, lambda head: own
             )
         return _from_bytes(data, output.dtype)
 
@@ -361,14 +383,14 @@ class WorldGroup(_Base):  # type: ignore[misc]
         """
         bounds = struct.Struct(f"<{len(inputs) + 1}Q")
 
-        def select_own(first_piece: bytes) -> slice:
-            if len(first_piece) < bounds.size:
+        def select_own(head: bytes) -> slice:
+            if len(head) < bounds.size:
                 refuse("it uses all_to_all among over 1,000 ranks", "Use all_gather")
-            offsets = bounds.unpack_from(first_piece)
+            offsets = bounds.unpack_from(head)
             return slice(*offsets[self.rank() : self.rank() + 2])  # our part's begin and end
 
         with self.collective(outputs) as collectives:
             parts = list(map(_bytes_of, inputs))
-            head = bounds.pack(*itertools.accumulate([bounds.size, *map(len, parts)]))
-            values = collectives.all_gather("all_to_all", b"".join([head, *parts]), select_own)
+            table = bounds.pack(*itertools.accumulate([bounds.size, *map(len, parts)]))
+            values = collectives.all_gather("all_to_all", b"".join([table, *parts]), select_own)
         return [_from_bytes(each, inputs[0].dtype) for each in values]
