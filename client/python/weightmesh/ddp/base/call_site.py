@@ -10,7 +10,6 @@ from __future__ import annotations
 import functools
 import os
 import sys
-import traceback
 import zlib
 from pathlib import Path
 from typing import NamedTuple
@@ -42,14 +41,17 @@ class CallSite:
     """`frames` has the callers outside PyTorch and this package, the innermost first."""
 
     def __init__(self) -> None:
-        self.frames = tuple(
-            Frame(frame.f_code.co_filename, line, frame.f_code.co_name)
-            for frame, line in traceback.walk_stack(sys._getframe())
-            if not is_hidden(frame.f_code.co_filename)
-            and (frame.f_code.co_filename, frame.f_code.co_name) != _DATACLASS_INIT
-        )
+        frames, frame = [], sys._getframe().f_back
+        while frame is not None:
+            code = frame.f_code
+            file = code.co_filename
+            # Only the frames that stay are asked for their lines, which Python must look up.
+            if not file.startswith(_HIDDEN) and (file, code.co_name) != _DATACLASS_INIT:
+                frames.append(Frame(file, frame.f_lineno, code.co_name))
+            frame = frame.f_back
+        self.frames = tuple(frames)
 
-    @property
+    @functools.cached_property
     def functions(self) -> list[str]:
         return [each.function for each in self.frames]
 
@@ -63,8 +65,13 @@ class CallSite:
 
     def with_callers(self) -> str:
         """The line with up to two callers, which tell apart two uses of one helper function."""
-        callers = [each for each in self.frames if not each.is_in_library][1:3]
-        return " from ".join([str(self), *(_describe((each,)) for each in callers)])
+        return _describe_with_callers(self.frames)
+
+
+@functools.lru_cache(1024)
+def _describe_with_callers(frames: tuple[Frame, ...]) -> str:
+    callers = [each for each in frames if not each.is_in_library][1:3]
+    return " from ".join([_describe(frames), *(_describe((each,)) for each in callers)])
 
 
 @functools.lru_cache(1024)

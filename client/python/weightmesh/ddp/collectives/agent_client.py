@@ -15,6 +15,7 @@ is the object that syncs the weights in the background; a *run* is the lifetime 
 from __future__ import annotations
 
 import os
+import select
 import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Callable, NoReturn
@@ -51,6 +52,9 @@ class AgentClient:
         self.folder = os.environ.pop(FOLDER_VARIABLE)
         self.local_rank = int(os.environ["LOCAL_RANK"])
         self._connection = connect_to_hub(self.folder)
+        # Connection.poll would build such an object in each call.
+        self._replies = select.poll()
+        self._replies.register(self._connection, select.POLLIN)
         self._connection.send(self.local_rank)
         node: NodeInfo = self._connection.recv()
         # `plan` has the user's options, and `generation` identifies this start of the job.
@@ -155,7 +159,7 @@ class AgentClient:
         may_block = request.op != Op.PEEK
         try:
             self._connection.send(request)
-            while may_block and not self._connection.poll(_IDLE_SECONDS):
+            while may_block and not self._replies.poll(1e3 * _IDLE_SECONDS):
                 self._on_idle()
             reply: Reply = self._connection.recv()
         except (EOFError, ConnectionError):

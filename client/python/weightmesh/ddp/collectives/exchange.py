@@ -87,6 +87,7 @@ class Exchange:
         self._piece_bytes = _PIECES_BYTES // senders // _ELEMENT_BYTES_MAX * _ELEMENT_BYTES_MAX
         self._sizes: Mapping[int, int] = {}
         self.heads: Mapping[int, bytes] = {}
+        self.is_small = False  # the heads are all the data
         self.present: list[int] = []  # the ranks whose data counts, ascending
 
     @property
@@ -95,11 +96,6 @@ class Exchange:
         is_small = len(self._data) <= min(SMALL_BYTES_MAX, self._piece_bytes)
         size = self._piece_bytes if is_small else 8 * (self._agent.world_size + 1)
         return bytes(self._data[: min(size, self._piece_bytes)])
-
-    @property
-    def is_small(self) -> bool:
-        """Whether the heads are all the data."""
-        return all(len(head) == self._sizes[rank] for rank, head in self.heads.items())
 
     def gather(self, value: bytes, has_moved_data: bool = False) -> dict[int, bytes]:
         """Makes this collective's next all-gather. Returns the values by rank."""
@@ -112,6 +108,7 @@ class Exchange:
 
     def meet(self, heads: Mapping[int, bytes], sizes: Mapping[int, int]) -> None:
         self.heads, self._sizes, self.present = heads, sizes, sorted(heads)
+        self.is_small = sum(map(len, heads.values())) == sum(sizes.values())
 
     def select(self, select: Selector, into: Mapping[int, memoryview]) -> dict[int, Buffer]:
         """Returns the selected bytes of the ranks that were present throughout.

@@ -85,8 +85,11 @@ def _write(output: Tensor, parts: Tensors) -> None:
         if not output.is_contiguous():
             output.data.copy_(torch.cat(list(parts)).view(output.shape))
             return
-        for target, part in zip(output.data.view(-1).split(list(map(len, parts))), parts):
-            if not (_is_dense_on_host(target) and target.data_ptr() == part.data_ptr()):
+        sizes = [each.numel() for each in parts]
+        targets = output.data.view(-1).split_with_sizes(sizes)
+        for target, part in zip(targets, parts):
+            may_be_there = target.nbytes > SMALL_BYTES_MAX and _is_dense_on_host(target)
+            if not (may_be_there and target.data_ptr() == part.data_ptr()):
                 target.copy_(part)
 
 

@@ -194,7 +194,12 @@ def wrapped_modules(wrapper: Wrapper) -> list[torch.nn.Module]:
 
 def share_memory(tensors: Iterable[torch.Tensor], others: Iterable[torch.Tensor]) -> bool:
     """Whether any of `tensors` has the same storage as any of `others`."""
-    return not _storages(tensors).isdisjoint(_storages(others))
+    # A parameter that does not fit into a storage is not in it. So a small collective of a large
+    # model need not look at each parameter's address.
+    own = [x for x in map(local_part, tensors) if is_plain_tensor(x)]
+    room = max((x.untyped_storage().nbytes() for x in own), default=0)
+    others = [x for x in others if type(x) is not torch.nn.Parameter or x.numel() <= room]
+    return not _storages(own).isdisjoint(_storages(others))
 
 
 def _storages(tensors: Iterable[torch.Tensor]) -> set[int]:
