@@ -37,14 +37,20 @@ std::vector<Ranks> ByMachine(const Call& call, const Ranks& ranks) {
   return ranks | std::views::chunk_by(share_machine) | std::ranges::to<std::vector<Ranks>>();
 }
 
-// Links `ranks`, which ascend and include `root`. A machine has up to `children` machines below it.
-// `turn` picks the leaders, so that the ranks of a machine share the work of several streams.
-std::vector<Edge> TreeOf(const Call& call, const Ranks& ranks, uint32_t root, size_t children,
+// How the machines of a tree are linked. Both chains run through the machines in ascending order,
+// one from the root and one towards it. So each machine sends to only one other.
+enum class Form : uint8_t { kChainFromRoot, kChainToRoot, kStar };
+
+// Links `ranks`, which ascend and include `root`. `turn` picks the leaders, so that the ranks of a
+// machine share the work of several streams.
+std::vector<Edge> TreeOf(const Call& call, const Ranks& ranks, uint32_t root, Form form,
                          uint64_t turn) {
   std::vector<Ranks> machines = ByMachine(call, ranks);
   std::ranges::rotate(machines, std::ranges::find_if(machines, [root](const Ranks& local) {
                         return std::ranges::contains(local, root);
                       }));
+  if (form == Form::kChainToRoot) std::reverse(machines.begin() + 1, machines.end());
+  const size_t children = form == Form::kStar ? kChildrenMax : 1;
   std::vector<Edge> edges;
   for (size_t place = 0; place < machines.size(); ++place) {
     Ranks& local = machines[place];
@@ -95,12 +101,15 @@ class Planner {
     if (!std::ranges::contains(ranks, own_)) return;
     step.inputs = {{own_}};
     if (std::ranges::contains(readers, own_)) step.want = want;
-    AddSpreading(TreeOf(call_, ranks, source, /*children=*/1, turn_), std::move(step));
+    AddSpreading(TreeOf(call_, ranks, source, Form::kChainFromRoot, turn_), std::move(step));
   }
 
   void AddReduction(const Want& want, const Ranks& readers) {
     Ranks all(call_.ranks.size());
     std::ranges::iota(all, 0);
+    const Reduction& reduction = *call_.reduction;
+    const bool is_star =
+        reduction.partial_bytes() > reduction.element_bytes() && !has_one_destination_;
     const std::vector<Ranks> owners = ByMachine(call_, readers);
     const auto cut = [&](size_t part) {
       const uint64_t bytes = want.end - want.begin;
@@ -113,7 +122,7 @@ class Planner {
       const uint32_t owner = owners[part][turn_ % owners[part].size()];
       Step reducing = spreading;
       reducing.input_message = reducing.output_message = plan_.messages++;
-      SetOperands(TreeOf(call_, all, owner, has_one_destination_ ? 1 : kChildrenMax, turn_),
+      SetOperands(TreeOf(call_, all, owner, is_star ? Form::kStar : Form::kChainToRoot, turn_),
                   &reducing);
       if (owner == own_) {
         spreading.work = Step::Work::kReduce;
@@ -124,7 +133,9 @@ class Planner {
       }
       if (!std::ranges::contains(readers, own_)) continue;
       spreading.want = want;
-      AddSpreading(TreeOf(call_, readers, owner, kChildrenMax, turn_), std::move(spreading));
+      AddSpreading(
+          TreeOf(call_, readers, owner, is_star ? Form::kStar : Form::kChainFromRoot, turn_),
+          std::move(spreading));
     }
   }
 

@@ -7,12 +7,13 @@
 // - Data passes through a chain of the machines that want it, so it crosses each link once. Within
 // a
 //   machine, one rank hands it to the others.
-// - A reduction is divided among the machines that want it. Each machine reduces its own ranks'
-// data,
-//   and sends that to the *owner* of the part, which returns the result. So a link carries
+// - A reduction is divided among the machines that want it. Partial results pass through a chain
+//   to the *owner* of each part, and its result through a chain back. So a link carries
 //   2 (machines - 1) / machines times the tensor. Only the owner computes a result, and all ranks
 //   get its bits.
-// - If only one machine wants a reduction, the partial results pass through a chain towards it.
+// - Partial results of half precision are twice as large as the data. So there each machine sends
+//   its data straight to the owners, unless only one machine wants anything. Such a *star* is not
+//   used otherwise, because several senders overflow a receiver's queue, which idles the link.
 #pragma once
 
 #include <cstdint>

@@ -120,12 +120,16 @@ TEST(BulkPipeline, EachCollectiveIsRightForAnyLayoutAndOrderOfArrival) {
   }
 }
 
-// These trees have three levels, and their widest steps nearly fill the window.
-TEST(BulkPipeline, ManyMachinesAndManyRanksFitTheSmallestWindow) {
+// 53 ranks, of which two machines have more than one rank can serve.
+std::vector<uint32_t> ManyMachines() {
   std::vector<uint32_t> machines(19, 1);
   machines[0] = machines[7] = 18;
+  return machines;
+}
+
+TEST(BulkPipeline, ManyMachinesAndManyRanksFitTheSmallestWindow) {
   for (const TestCollective collective : {kAllReduce, kReduceScatter, kAllGather}) {
-    World world(CallOf(collective, machines, 2000), TestSeed());
+    World world(CallOf(collective, ManyMachines(), 2000), TestSeed());
     ExpectRightResults(&world);
   }
 }
@@ -147,25 +151,32 @@ TEST(BulkPipeline, ALinkCarriesNoMoreThanItMust) {
   }
 }
 
-// 256 + 1 is 256 in bfloat16, so a sum that is rounded on its way would stay at 256.
-TEST(BulkPipeline, HalfPrecisionIsRoundedOnce) {
+// Sums 256 from one rank and 1 from each other, in bfloat16. There 256 + 1 is 256, so a sum that is
+// rounded on its way comes out too low. Returns the most bytes on a link.
+uint64_t SumInHalfPrecision(TestCollective collective, const std::vector<uint32_t>& machines,
+                            uint64_t words) {
   constexpr uint16_t kOne = 0x3f80;
-  constexpr uint16_t k256 = 0x4380;
-  constexpr uint16_t k260 = 0x4382;
-  const auto repeated = [](uint16_t bits) {
-    const std::vector<uint16_t> values(400'000, bits);
+  constexpr uint16_t k256 = 0x4380;  // the next numbers are 258, 260 and so on
+  const auto repeated = [words](uint16_t bits) {
+    const std::vector<uint16_t> values(2 * words, bits);
     return std::as_bytes(std::span(values)) | std::ranges::to<TestBytes>();
   };
-  for (const TestCollective collective : {kAllReduce, kReduce}) {
-    Call call = CallOf(collective, {2, 2, 1}, 200'000);
-    call.reduction->element = Element::kBfloat16;
-    World world(call, TestSeed());
-    for (TestRank& rank : world.ranks) {
-      rank.data = repeated(&rank == &world.ranks[2] ? k256 : kOne);
-      if (!rank.expected[0].empty()) rank.expected[0] = repeated(k260);
-    }
-    ExpectRightResults(&world);
+  Call call = CallOf(collective, machines, words);
+  call.reduction->element = Element::kBfloat16;
+  World world(call, TestSeed());
+  for (TestRank& rank : world.ranks) {
+    rank.data = repeated(&rank == &world.ranks[2] ? k256 : kOne);
+    if (!rank.expected[0].empty()) rank.expected[0] = repeated(k256 + world.ranks.size() / 2);
   }
+  ExpectRightResults(&world);
+  return world.LinkBytesMax();
+}
+
+TEST(BulkPipeline, HalfPrecisionIsRoundedOnce) {
+  SumInHalfPrecision(kAllReduce, {2, 2, 1}, 200'000);
+  SumInHalfPrecision(kReduce, {2, 2, 1}, 200'000);
+  SumInHalfPrecision(kAllReduce, ManyMachines(), 2000);  // its widest steps nearly fill the window
+  EXPECT_EQ(SumInHalfPrecision(kAllReduce, {1, 1, 1, 1, 1}, 80'000), 320'000 * 8 / 5);
 }
 
 TEST(BulkPipeline, ADamagedChunkIsRefused) {

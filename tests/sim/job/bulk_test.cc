@@ -152,11 +152,15 @@ TEST(SimBulk, ACollectiveTakesLittleLongerThanItsBytesOnOneLink) {
   job.sim.Watch(&warnings);
   const double rate = job.sim.options().links[0].bytes_a_second;
   for (const auto& [collective, tensors] :
-       {std::pair(kAllGather, 3.0), {kAllReduce, 1.5}, {kBroadcast, 1.0}, {kAllToAll, 0.75}}) {
+       {std::pair(kAllGather, 3.0), {kAllReduce, 1.5}, {kBroadcast, 1.0}, {kReduceScatter, 0.75}}) {
     job.Begin(collective, kTensorBytes);
     EXPECT_LT(job.Finish(), absl::Seconds(1.2 * tensors * kTensorBytes / rate)) << tensors;
     EXPECT_TRUE(std::ranges::all_of(job.ranks, &SimRank::has_succeeded));
   }
+  // Here each machine has three senders, whose turns are not coordinated.
+  job.Begin(kAllToAll, kTensorBytes);
+  EXPECT_LT(job.Finish(), absl::Seconds(1.5 * 0.75 * kTensorBytes / rate));
+  EXPECT_TRUE(std::ranges::all_of(job.ranks, &SimRank::has_succeeded));
   EXPECT_THAT(warnings.lines(), ::testing::IsEmpty());
   job.ExpectAllFreed();
 }
