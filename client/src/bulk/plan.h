@@ -4,9 +4,8 @@
 // A Call says which bytes each rank *wants*, of one rank's data or of the reduction of all ranks'.
 // Ranks that want the same bytes share a *stream*, which is cut into chunks:
 //
-// - Data passes through a chain of the machines that want it, so it crosses each link once. Within
-// a
-//   machine, one rank hands it to the others.
+// - Data passes through a chain of the machines that want it, so it crosses each link once.
+//   Within a machine, one rank hands it to the others.
 // - A reduction is divided among the machines that want it. Partial results pass through a chain
 //   to the *owner* of each part, and its result through a chain back. So a link carries
 //   2 (machines - 1) / machines times the tensor. Only the owner computes a result, and all ranks
