@@ -75,7 +75,7 @@ class Follower:
         """A few of its values. Empty if the script has deleted the module, or that layer."""
         if (module := self.module()) is not None:
             with contextlib.suppress(AttributeError):
-                values = local_part(module.get_parameter(self.probed_name))
+                values: torch.Tensor = local_part(module.get_parameter(self.probed_name))
                 return values.detach().flatten()[:_PROBED_ELEMENTS]
         return torch.empty(0)
 
