@@ -7,7 +7,6 @@ which asserts what it could rely on under torchrun.
 import copy
 import gc
 import sys
-import time
 import weakref
 
 import torch
@@ -154,7 +153,7 @@ def ends_with_a_moving_average():
 
 
 def reads_before_the_last_update(read):
-    """The other ranks have ended by the time that rank 0 reads. Each update must count once."""
+    """The other ranks meet rank 0's read only at their end. Each update must count once."""
     learner = Learner()
     counter = copy.deepcopy(learner.net).eval()
     for each in counter.parameters():
@@ -162,10 +161,9 @@ def reads_before_the_last_update(read):
     for step in range(1, 21):
         learner.train(1)
         if RANK == 0 and step == 20:
-            time.sleep(0.5)
             read(learner.net, counter)
         for each in counter.parameters():
-            each.data.add_(1)
+            each.data.add_((RANK + 1) / 2)  # the mean of three ranks is 1
     dist.destroy_process_group()
     note("updates", [round(x, 3) for x in counter[2].weight[0, :2].tolist()])
 
