@@ -30,7 +30,7 @@ struct Ratios {
   double advance;  // along the update
 };
 
-// A square matrix that two replicas train, with one local step between syncs.
+// A square matrix that two replicas train.
 class Matrix {
  public:
   Matrix(Regime regime, float weight, bool is_table = false)
@@ -43,7 +43,7 @@ class Matrix {
 
   // Takes an outer step. The mean update is diagonal, with one singular value of 5 and the others
   // 1. `shift` moves that diagonal, so updates with different shifts are orthogonal.
-  Ratios Sync(uint32_t shift, uint64_t run_step = 1000) {
+  Ratios Sync(uint32_t shift, uint64_t run_step = 1000, double local_steps = 1) {
     std::vector<float> update(shape_.size());
     for (uint32_t row = 0; row < kSide; ++row)
       update[row * kSide + (row + shift) % kSide] = row == 0 ? 5 : 1;
@@ -51,7 +51,11 @@ class Matrix {
     AddScaled(2, update, sum);
     ClippedMean mean;
     mean.values = step;
-    mean.training = {.values = sum, .rms = kNoise * Rms(sum), .steps = 2, .replicas = 2, .mass = 2};
+    mean.training = {.values = sum,
+                     .rms = kNoise * Rms(sum),
+                     .steps = 2 * local_steps,
+                     .replicas = 2,
+                     .mass = 2};
     mean.replica_share = 0.5;
     Scratch scratch;
     AddAdaptiveMomentum({shape_, weights_, momentum_, signs_, peak_, run_step}, kMemorySteps, &mean,
@@ -101,6 +105,15 @@ TEST(OrthogonalGain, InTheFirstStepsAllOfThePlainStepIsAddedInAnyDirection) {
     for (const auto& [step, share] : {std::pair(1, 1.0), {17, 1.0}, {25, 0.5}, {33, 0.0}})
       EXPECT_NEAR(matrix.Sync(++shift, step).advance, later.advance + share, 1e-4);
   }
+}
+
+TEST(OrthogonalGain, RareSyncsGetNoneOfThePlainStep) {
+  Matrix matrix(Regime::kPretraining, kUsualWeight);
+  uint32_t shift = 0;
+  matrix.Sync(shift);
+  const Ratios later = matrix.Sync(++shift);
+  for (const auto& [local_steps, share] : {std::pair(5.0, 1.0), {8, 0.4}, {10, 0.0}, {16, 0.0}})
+    EXPECT_NEAR(matrix.Sync(++shift, 16, local_steps).advance, later.advance + share, 1e-4);
 }
 
 TEST(OrthogonalGain, AMatrixThatChangesSlowlyGetsItInAnyDirection) {

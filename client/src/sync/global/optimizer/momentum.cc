@@ -9,7 +9,7 @@
 // its learning rate limits. The *gain* g restores the progress of a piece that changes slowly. A
 // new model must also move far in a few directions, so a piece also gets the share d of p. That
 // is 1 in the first steps, and later half its *drift*, which says how steadily it keeps its
-// direction.
+// direction. It is 0 if syncs are rare.
 //
 // Orthogonalization harms fine-tuning, so w is 0 there. Unless the kind of run (its *regime*) is
 // known, a matrix is judged by its *peak*: its largest relative change in one sync.
@@ -55,7 +55,13 @@ constexpr double kDriftShare = 0.5;
 // All of p is added for this many training steps, and fades over as many again. A high learning
 // rate is still in its warm-up then. A fade over 128 steps raises the loss of a GPT by 0.15.
 constexpr double kFirstSteps = 16;
+// The share of p also fades between this many local steps and twice as many. So many steps go far
+// enough in those few directions by themselves: with 12, the share raises a GPT's loss by 0.07.
+constexpr double kFewLocalSteps = 5;
 constexpr double kGainMax = 3;  // the cosine is about 0.7 for a matrix, and 0.35 for a table
+
+// 1 up to `limit`, and 0 from twice that.
+double Fade(double value, double limit) { return std::clamp(2 - value / limit, 0.0, 1.0); }
 
 // Tiny values become 0, because many processors are slow at subnormal numbers.
 void DecayMomentum(float factor, std::span<float> momentum) {
@@ -89,8 +95,8 @@ double PretrainingWeight(const PieceState& piece) {
 double Drift(const PieceState& piece, std::span<const float> update) {
   if (!IsPretraining(RegimeOf(piece.peak))) return 0;
   // The rare tokens of a table drift at any learning rate, so it counts only if it changes slowly.
-  const double slowness = std::clamp(2 - piece.signs.advance_max / kSufficientAdvance, 0.0, 1.0);
-  const double drift_max = piece.shape.is_matrix ? 1 : slowness;
+  const double drift_max =
+      piece.shape.is_matrix ? 1 : Fade(piece.signs.advance_max, kSufficientAdvance);
   const double momentum_rms = Rms(piece.momentum);
   if (momentum_rms == 0) return drift_max;  // a new model is far from its goal
   const double cosine = MeanProduct(update, piece.momentum) / (Rms(update) * momentum_rms);
@@ -102,7 +108,8 @@ double Drift(const PieceState& piece, std::span<const float> update) {
 double AddedPlainShare(const PieceState& piece, double drift, double local_steps) {
   if (!IsPretraining(RegimeOf(piece.peak))) return 0;
   const double began_at = static_cast<double>(piece.run_step) - local_steps;
-  return std::clamp(2 - began_at / kFirstSteps, kDriftShare * drift, 1.0);
+  return std::max(Fade(began_at, kFirstSteps), kDriftShare * drift) *
+         Fade(local_steps, kFewLocalSteps);
 }
 
 // Returns g, and overwrites `plain`. The *full* gain advances as far along p as p does. A piece
