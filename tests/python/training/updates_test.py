@@ -160,6 +160,14 @@ class FollowedWithoutHooks(Followed):
 
 
 class Calls(Trained):
+    def test_no_update_is_missed_when_the_hooks_cease(self) -> None:
+        optimizer = self.make(0.1)
+        before, _ = self.train(optimizer.step, steps=50)
+        for hooks in HOOKS._global_optimizer_pre_hooks, HOOKS._global_optimizer_post_hooks:
+            self.enterContext(mock.patch.dict(hooks, clear=True))
+        after, _ = self.train(optimizer.step)
+        self.assertAlmostEqual(after - before, 0.1)
+
     def test_all_updates_of_a_step_count(self) -> None:
         first, second = self.make(0.1), self.make(0.01, values=[self.module.bias])
         self.assert_rates([0.2, 0.21], first.step, first.step, second.step)

@@ -22,9 +22,6 @@ import torch
 from ..._values.values import local_part
 
 _WATCHED_MAX = 4  # parameters sampled per group, besides its last, to keep each step cheap
-# After so many steps in a row with a step hook, the optimizer's state is no longer read in each.
-# If the hooks then cease, as when torch.compile takes over, the decay of one update is missed.
-_HOOKED_STEPS_MIN = 16
 # The classes that shrink the weights by exactly lr * weight_decay. Others with similar names, such
 # as AdamWScheduleFree, shrink them less, and overcorrecting would make the weights grow.
 _DECOUPLED = re.compile(r"(Fused|Paged)?(AdamW|Muon|Lion)(\d+bit)?")
@@ -39,8 +36,7 @@ class _Group:
         self.decay = 0.0  # the sum of lr * weight_decay over its updates
         self.unread_updates = 0  # not yet in `decay`, because reading the rate would sync a GPU
         self.was_called = False  # the step hook has fired in this step
-        self.hooked_steps = 0  # in how many steps in a row it has fired
-        self.counters: int | None = counters  # changes with each update: see `_counters`
+        self.counters = counters  # changes with each update: see `_counters`
         self.ids: tuple[int, ...] = ()  # of its parameters, as of the last renewal
         self.sums: list[float] | None = None  # see `_sums`
 
@@ -75,14 +71,10 @@ class TrackedOptimizer:
         self.steps += 1
         self.has_updated = False
         for group, options in self._read_groups():
-            group.hooked_steps = group.hooked_steps + 1 if group.was_called else 0
-            relies_on_hook = group.hooked_steps > _HOOKED_STEPS_MIN
-            before = group.counters
-            group.counters = None if relies_on_hook else self._counters(options)
+            before, group.counters = group.counters, self._counters(options)
             if group.was_called:
                 self.has_updated, group.was_called = True, False
-            # No hook has fired, but the state has changed.
-            elif before not in (None, group.counters):
+            elif before != group.counters:  # no hook has fired, but the state has changed
                 self.has_updated = True
                 self._add_update(group, options)
 
