@@ -1,5 +1,6 @@
-// SchemaFetch: gets a run's schema from another daemon, in parts. So the daemon can tell a refused
-// trainer how its model differs from the run's. Executor's thread.
+// Gets a run's *schema* from another daemon: the names, shapes and types of its model's tensors,
+// and the bounds of its segments. Daemons otherwise know only its digest. With it they can tell a
+// refused trainer how its model differs from the run's. Executor's thread.
 #pragma once
 
 #include <functional>
