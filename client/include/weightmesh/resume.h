@@ -8,8 +8,8 @@
  * weightmesh_enter.
  *
  * At the entry, the daemons give all founders the weights of the highest step, whatever job those
- * are of. So afterwards the founders tell each other what they hold, and each calls
- * weightmesh_choose_start with the same list.
+ * are of. So afterwards the founders tell each other what they hold, as weightmesh_next_poll
+ * directs, and each calls weightmesh_choose_start.
  *
  * The last two functions help to write checkpoints under local_steps="auto", where all replicas
  * keep a copy of one shared *global model*. */
@@ -69,6 +69,19 @@ typedef struct weightmesh_start {
 } weightmesh_start;
 
 /* NOLINTEND(modernize-use-using) */
+
+#define WEIGHTMESH_NO_POLL UINT64_MAX
+
+/* In a *poll* each of the `count` founders offers its holder with a priority, and all hear the one
+ * with the highest. A transfer (transfer.h) can do that. `heard` has the results so far, and
+ * `is_heard` says that `own` is among them. This gives the priority for the next poll. After
+ * WEIGHTMESH_NO_POLL, call weightmesh_choose_start with `heard`, followed by `own` if that is
+ * missing. WEIGHTMESH_INVALID: an argument is NULL or out of range. */
+WEIGHTMESH_API weightmesh_status weightmesh_next_poll(const weightmesh_holder* const* heard,
+                                                      size_t heard_count,
+                                                      const weightmesh_holder* own, int is_heard,
+                                                      size_t count, uint64_t run_step,
+                                                      uint64_t* priority);
 
 /* Decides for `count` founders, whose entry has ended at `run_step`. `yields` has room for `count`
  * flags. 1 says that this founder's weights do not count: it goes on as one with step 0, and must

@@ -26,6 +26,7 @@
 #include "client/src/entry/start_choice.h"
 
 #include <algorithm>
+#include <array>
 #include <utility>
 
 namespace weightmesh::client {
@@ -242,15 +243,32 @@ class Chooser {
   Holders all_;
 };
 
+// Whether `other` is a reason not to simply resume from the founder with the highest step.
+bool Objects(const Holder& highest, const Holder& other, uint64_t run_step) {
+  const StartChoice choice = ChooseStart(std::array{highest, other}, run_step);
+  if (choice.verdict != WEIGHTMESH_RESUME || choice.best != 0 || choice.enters_again) return true;
+  // A file that is dropped, or is of another job, must be known to all founders.
+  return other.holds != WEIGHTMESH_HOLDS_NOTHING && (choice.yields[1] || other.job != highest.job);
+}
+
 }  // namespace
+
+// The highest step wins the first poll, and an objection the second. If there is none, the polls
+// end. Otherwise each remaining founder wins one.
+std::optional<uint64_t> NextPoll(std::span<const Holder> heard, const Holder& own, bool is_heard,
+                                 size_t count, uint64_t run_step) {
+  if (count < 2 || heard.size() >= count) return std::nullopt;
+  if (heard.empty()) return own.entered_step;
+  if (heard.size() == 2 && !Objects(heard[0], heard[1], run_step)) return std::nullopt;
+  if (is_heard) return 0;
+  return Objects(heard[0], own, run_step) ? 2 : 1;
+}
 
 StartChoice ChooseStart(std::span<const weightmesh_holder> founders, uint64_t run_step) {
   return Chooser(founders, run_step).Choose();
 }
 
-// How many steps of its file a replica may claim when it joins a run that already trains. The
-// weights with the most steps win, so only a file that continues this job claims any. `run`
-// describes what the run has started from.
+// `run` describes what the run has started from.
 uint64_t CountSteps(const weightmesh_holder& joiner, const weightmesh_holder& run) {
   const bool is_checkpoint = joiner.holds == WEIGHTMESH_HOLDS_CHECKPOINT;
   if (!is_checkpoint && joiner.holds != WEIGHTMESH_HOLDS_NAMED_FILE) return 0;

@@ -1,6 +1,6 @@
 // Decides which checkpoint a job resumes from, when the replicas that start it (its *founders*)
 // hold different files. Each founder describes its file in a weightmesh_holder
-// (weightmesh/resume.h), and all call ChooseStart with the same list, so all get the same answer.
+// (weightmesh/resume.h). NextPoll spreads these, so that ChooseStart gives all the same answer.
 //
 // A wrong guess would train the wrong model. So if the files belong to several jobs, one is resumed
 // only if all signs agree: it has the newest file, the most files, and the first machine's file.
@@ -9,6 +9,7 @@
 
 #include <cstddef>
 #include <cstdint>
+#include <optional>
 #include <span>
 #include <vector>
 
@@ -27,6 +28,14 @@ struct StartChoice {
 // `run_step` is the step of the weights that the daemons have given all founders, which is simply
 // the highest. REQUIRES: there is a founder, and no step is above kStepMax.
 StartChoice ChooseStart(std::span<const weightmesh_holder> founders, uint64_t run_step);
+
+// The founders learn each other's holders in *polls*. In each, all offer their own with a priority,
+// and hear the one with the highest. Returns this founder's priority in the next poll, or nothing
+// if `heard` and `own` suffice for ChooseStart. `is_heard` says that `own` has won a poll. All
+// `count` founders stop after the same poll, which is the second unless their files conflict.
+std::optional<uint64_t> NextPoll(std::span<const weightmesh_holder> heard,
+                                 const weightmesh_holder& own, bool is_heard, size_t count,
+                                 uint64_t run_step);
 
 // How many steps of its checkpoint a replica may claim when it joins a run that already trains. The
 // weights with the most steps win, so a file of another job claims none.

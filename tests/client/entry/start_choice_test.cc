@@ -13,6 +13,9 @@
 
 #include <algorithm>
 #include <numeric>
+#include <optional>
+#include <random>
+#include <ranges>
 #include <string>
 #include <tuple>
 #include <vector>
@@ -236,6 +239,70 @@ TEST(StartChoiceTest, AnOrdinaryResumeNeedsOneEntry) {
   EXPECT_FALSE(ChooseStart(founders, 9).enters_again);
 }
 
+// Runs the polls, and returns the indices of their winners. Among equals the first one wins.
+std::vector<size_t> Poll(const std::vector<weightmesh_holder>& founders, uint64_t run_step) {
+  std::vector<size_t> winners;
+  std::vector<weightmesh_holder> heard;
+  while (true) {
+    std::vector<std::optional<uint64_t>> offers;
+    for (size_t k = 0; k < founders.size(); ++k) {
+      const bool is_heard = std::ranges::contains(winners, k);
+      offers.push_back(NextPoll(heard, founders[k], is_heard, founders.size(), run_step));
+    }
+    const auto silent = static_cast<size_t>(std::ranges::count(offers, std::optional<uint64_t>()));
+    if (silent > 0) {
+      EXPECT_EQ(silent, founders.size()) << "the others would wait forever";
+      return winners;
+    }
+    winners.push_back(std::ranges::max_element(offers) - offers.begin());
+    heard.push_back(founders[winners.back()]);
+  }
+}
+
+TEST(StartChoiceTest, AnOrdinaryResumeNeedsTwoPollsHoweverManyMachinesItHas) {
+  std::vector<weightmesh_holder> founders(64, File(kJob, 8).With(&Disk::entered_step, 8));
+  founders[5] = Empty();
+  founders[9] = File(kJob, 9).With(&Disk::entered_step, 9);
+  EXPECT_EQ(Poll(founders, 9), (std::vector<size_t>{9, 0}));
+  founders[63].job = kOther;
+  EXPECT_EQ(Poll(founders, 9).size(), founders.size());
+}
+
+TEST(StartChoiceTest, ThePollsTellEachFounderWhatAllFilesTogetherWould) {
+  std::vector<Disk> disks;
+  for (const std::vector<Row>& rows : {Endings(), OtherJobs(), Troubles(), Wishes()}) {
+    for (const Row& row : rows) disks.append_range(row.disks);
+  }
+  for (uint64_t seed = 0; seed < 20'000 && !HasFailure(); ++seed) {
+    SCOPED_TRACE(seed);
+    std::mt19937_64 random(seed);
+    std::vector<weightmesh_holder> founders(1 + random() % 5);
+    for (weightmesh_holder& one : founders) {
+      one = disks[random() % disks.size()];
+      one.entered_step = FirstEntry(one);
+    }
+    const uint64_t run_step = DaemonsChoice(founders).entered_step;
+    const std::vector<size_t> winners = Poll(founders, run_step);
+    // The order decides among equal files, so the whole list also begins with the winners.
+    std::vector<size_t> order = winners;
+    for (size_t k = 0; k < founders.size(); ++k) {
+      if (!std::ranges::contains(winners, k)) order.push_back(k);
+    }
+    std::vector<weightmesh_holder> all;
+    for (const size_t k : order) all.push_back(founders[k]);
+    const StartChoice expected = ChooseStart(all, run_step);
+    for (size_t own = 0; own < all.size(); ++own) {
+      std::vector known(std::from_range, all | std::views::take(winners.size()));
+      if (own >= winners.size()) known.push_back(all[own]);
+      const StartChoice choice = ChooseStart(known, run_step);
+      EXPECT_EQ(choice.verdict, expected.verdict);
+      EXPECT_EQ(choice.best, expected.best);
+      EXPECT_EQ(choice.enters_again, expected.enters_again);
+      EXPECT_EQ(choice.yields[std::min(own, winners.size())], expected.yields[own]);
+    }
+  }
+}
+
 // CountSteps(joiner, run) is the number of steps that a joiner's file may claim against a run that
 // already trains. The weights with more steps win. Steps that were taken alone never count.
 TEST(StartChoiceTest, OnlyStepsOfTheJobCountAgainstARun) {
@@ -262,6 +329,7 @@ TEST(StartChoiceTest, TheFunctionsRefuseWrongArguments) {
                             good.With(&Disk::struct_size, 0)}) {
     const weightmesh_holder* const founder = &wrong;
     EXPECT_EQ(weightmesh_choose_start(&founder, 1, 5, &start, &yields), WEIGHTMESH_INVALID);
+    EXPECT_EQ(weightmesh_next_poll(&founder, 1, &good, 0, 2, 5, &steps), WEIGHTMESH_INVALID);
     EXPECT_EQ(weightmesh_count_steps(&wrong, &good, &steps), WEIGHTMESH_INVALID);
   }
   const weightmesh_holder* const founder = &good;

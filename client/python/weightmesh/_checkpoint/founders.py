@@ -27,7 +27,7 @@ from collections.abc import Sequence
 
 from .._base.job import number_of
 from .._native import declarations as c
-from .._native.resume import Choice, choose_start, count_steps
+from .._native.resume import Choice, choose_start, count_steps, next_poll
 from .._storage.entries import Header
 
 START_OVER = '`weightmesh run --start-over` or Mesh(start_over="a new name")'
@@ -113,46 +113,15 @@ def choose(reports: Sequence[Report], run_id: str, run_step: int) -> Choice:
 
 
 def gather(own: Report, count: int, run_id: str, step: int, broadcast: Broadcast) -> list[Report]:
-    """Exchanges the reports. All `count` founders call it, and get the same list.
-
-    First the founder with the highest step broadcasts its report. If nobody disagrees with resuming
-    from it, which is the usual case, the list has only that report. Otherwise each other founder
-    broadcasts in turn.
-    """
-    if count < 2:
-        return [own]
-    reports = [Report(*broadcast(0, own.entered_step, list(own)))]
-    disagrees = _disagrees(reports[0], own, run_id, step)
-    while len(reports) < count:
-        has_reported = any(each.replica == own.replica for each in reports)
-        # The second broadcast is also the poll: a founder that disagrees wins it. If the winner
-        # agrees, all do, and the exchange ends. Otherwise all remaining founders report.
-        must_report = disagrees if len(reports) == 1 else True
-        if has_reported:
-            priority = 0
-        elif must_report:
-            priority = 2  # a founder that disagrees goes first
-        else:
-            priority = 1
-        found, found_must_report = broadcast(len(reports), priority, [list(own), must_report])
-        if not found_must_report:
-            break
-        reports.append(Report(*found))
-    return reports
-
-
-def _disagrees(highest: Report, own: Report, run_id: str, step: int) -> bool:
-    """Whether our own file is a reason not to simply resume from the `highest` one."""
-    if own.replica == highest.replica:
-        return False
-    choice = choose([highest, own], run_id, step)
-    resumes_highest = (
-        choice.verdict == c.StartVerdict.RESUME and choice.best == 0 and not choice.enters_again
-    )
-    _, own_yields = choice.yields
-    # A file that is dropped, or is of another job, must be known to all founders.
-    has_other_file = own.holds != c.Holding.NOTHING and (own_yields or own.job != highest.job)
-    return not resumes_highest or has_other_file
+    """Returns the reports that decide the start, `own` among them. All `count` founders call it."""
+    heard: list[Report] = []
+    holders: list[c.Holder] = []
+    is_heard = False
+    while (priority := next_poll(holders, own.holder(run_id), is_heard, count, step)) is not None:
+        heard.append(Report(*broadcast(len(heard), priority, list(own))))
+        holders.append(heard[-1].holder(run_id))
+        is_heard |= heard[-1].replica == own.replica
+    return heard if is_heard else [*heard, own]
 
 
 def describe_refusal(reports: Sequence[Report], choice: Choice) -> str:

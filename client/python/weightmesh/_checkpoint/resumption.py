@@ -234,10 +234,7 @@ class Resumption:
                 raise
             self._claim = None  # the weights may be another founder's by now
             raise EnterAgain from error
-        # Each founder asks the library with the same reports, and so gets the same choice.
-        own_index = next((k for k, x in enumerate(reports) if x.replica == own.replica), None)
-        if own_index is None:  # only the highest report was sent, and we agree with it
-            own_index, reports = 1, [*reports, own]
+        own_index = [each.replica for each in reports].index(own.replica)
         choice = choose(reports, tracker.run_id, entry.step)
         if refusal := describe_refusal(reports, choice):
             raise UnfitCheckpoint(refusal)

@@ -30,6 +30,7 @@ COPY_FIRST = 3
 BLOB_BYTES_MAX = 65536
 MARKS = 6
 LOCAL_STEPS_AUTO = 2**64 - 1
+NO_POLL = 2**64 - 1
 TELL_LOSS = 1
 TELL_COLLECTIVE = 2
 TELL_FAILURE = 3
@@ -333,6 +334,8 @@ FUNCTIONS: dict[str, list[Any]] = {
     "course_drive": [c_int, POINTER(Course), POINTER(Drive)],
     "course_record": [c_int, POINTER(Course), POINTER(Record)],
     "course_streaming": [c_int, POINTER(Course), POINTER(Streaming)],
+    "next_poll": [c_int, c_void_p, c_size_t, POINTER(Holder), c_int, c_size_t, c_uint64,
+        POINTER(c_uint64)],
     "choose_start": [c_int, c_void_p, c_size_t, c_uint64, POINTER(Start), c_void_p],
     "count_steps": [c_int, POINTER(Holder), POINTER(Holder), POINTER(c_uint64)],
     "enter_yielding": [c_int, POINTER(Options), POINTER(Tensor), POINTER(Weights), POINTER(Joined),

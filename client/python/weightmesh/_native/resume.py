@@ -32,11 +32,20 @@ def choose_start(founders: Sequence[c.Holder], run_step: int) -> Choice:
     `run_step` is the step of the weights that the daemons have provisionally given to all of them.
     """
     count, start = len(founders), c.Start()
-    pointers = (ctypes.c_void_p * count)(*map(ctypes.addressof, founders))
     yields = (ctypes.c_uint8 * count)()
-    _check(library().weightmesh_choose_start(pointers, count, run_step, start, yields))
+    _check(library().weightmesh_choose_start(_pointers(founders), count, run_step, start, yields))
     verdict, again = c.StartVerdict(start.verdict), bool(start.enters_again)
     return Choice(verdict, start.best, again, [bool(each) for each in yields])
+
+
+def next_poll(
+    heard: Sequence[c.Holder], own: c.Holder, is_heard: bool, count: int, run_step: int
+) -> int | None:
+    """The priority with which to offer `own` in the founders' next poll, or None after the last."""
+    priority = ctypes.c_uint64()
+    arguments = _pointers(heard), len(heard), own, is_heard, count, run_step, priority
+    _check(library().weightmesh_next_poll(*arguments))
+    return None if priority.value == c.NO_POLL else priority.value
 
 
 def count_steps(joiner: c.Holder, run: c.Holder) -> int:
@@ -44,6 +53,10 @@ def count_steps(joiner: c.Holder, run: c.Holder) -> int:
     steps = ctypes.c_uint64()
     _check(library().weightmesh_count_steps(joiner, run, steps))
     return steps.value
+
+
+def _pointers(holders: Sequence[c.Holder]) -> ctypes.Array[ctypes.c_void_p]:
+    return (ctypes.c_void_p * len(holders))(*map(ctypes.addressof, holders))
 
 
 def _check(status: int) -> None:
