@@ -67,7 +67,7 @@ weightmesh_benchmark(mesh_bench
   SOURCES mesh_bench.cc
   LIBRARIES weightmesh_process_testing)
 target_compile_definitions(mesh_bench PRIVATE
-  GLOO_RING="${CMAKE_CURRENT_SOURCE_DIR}/gloo_ring.py")
+  GLOO_RING="${CMAKE_CURRENT_SOURCE_DIR}/gloo_ring.py" TEST_PYTHON="${test_python}")
 
 weightmesh_benchmark(process_bench
   SOURCES

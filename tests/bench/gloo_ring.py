@@ -2,7 +2,7 @@
 """One rank of a ring all-reduce by torch.distributed's gloo; rank 0 prints the median seconds.
 
 Usage: gloo_ring.py RANK RANKS MASTER_IP INTERFACE FLOATS REPEATS
-Needs Debian's python3-torch. mesh_bench starts one in each network namespace.
+mesh_bench starts one in each network namespace.
 """
 import os
 import statistics

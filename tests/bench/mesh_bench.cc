@@ -76,9 +76,8 @@ double GlooSeconds(const StarNetwork& network, const Scale& scale) {
   std::string command;
   for (int k = network.size() - 1; k >= 0; --k) {
     absl::StrAppendFormat(
-        &command,
-        "ip netns exec %s timeout 120 /usr/bin/python3 %s %d %d %s wire %d %d 2>/dev/null%s",
-        network.NamespaceOf(k), GLOO_RING, k, network.size(), StarNetwork::IpOf(0),
+        &command, "ip netns exec %s timeout 120 %s %s %d %d %s wire %d %d 2>/dev/null%s",
+        network.NamespaceOf(k), TEST_PYTHON, GLOO_RING, k, network.size(), StarNetwork::IpOf(0),
         scale.parameters, scale.gloo_repeats, k > 0 ? " & " : "; wait");
   }
   return std::atof(OutputOf(command).c_str());
@@ -112,7 +111,7 @@ bool MeasureRounds(const Options& options, const StarNetwork& network, const Sca
     if (!options.Wants(round.name)) continue;
     if (gloo == 0) gloo = GlooSeconds(network, scale);
     if (gloo == 0) {
-      std::printf("%s: left out, because gloo (package python3-torch) did not run\n", round.name);
+      std::printf("%s: left out, because gloo did not run: see --help\n", round.name);
       continue;
     }
     const std::optional<Measured> ours =
@@ -186,7 +185,7 @@ int Main(int argc, char** argv) {
       argc, argv,
       "Measures rounds of eight daemons in network namespaces at 200 Mbit/s, compares them with\n"
       "gloo's ring all-reduce, and repeats them with one link ten times slower. Needs root,\n"
-      "iproute2 and python3-torch.",
+      "iproute2, and the PyTorch of tests/python/environment.sh.",
       &options);
   if (ended) return *ended;
   const char* const rows[] = {"round-fp32", "round-fp32-18-segments", "round-bf16",

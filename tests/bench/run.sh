@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Builds and runs the benchmarks: a table for people, one JSON file for programs. About 35 minutes.
+# Builds and runs the benchmarks: a table for people, one JSON file for programs. It takes over an hour.
 #
 # Usage: tests/bench/run.sh [OPTION]...
 #   --only NAME         only rows whose name begins with NAME (mix, pull, round-latency, ...)
@@ -9,7 +9,7 @@
 #   --json FILE         where the rows go, as one JSON array (default: bench.json in the build's folder)
 #   --ucx PREFIX        build with the UCX installed there, in build/release-ucx, and compare with its
 #                       ucx_perftest; pip install libucx-cu12 has one, in site-packages/libucx
-#   --no-install        do not install what the figures are compared with: ucx_perftest, iperf3, gloo
+#   --no-install        do not install what the figures are compared with: ucx_perftest, iperf3, PyTorch
 #   -h, --help          this text
 #
 # A row is a ratio of two figures that were measured in the same run, or a count. It has a bar, and the
@@ -92,8 +92,10 @@ done
 [ "${#benchmarks[@]}" -gt 0 ] || usage_error "no row's name begins with '$only'"
 
 if [ "$install" = yes ]; then
-  deploy/install_packages.sh "build and run" test benchmarks || exit 1
+  deploy/install_packages.sh "build and run" test benchmarks && tests/python/environment.sh || exit 1
 fi
+pytorch=$(tests/python/environment.sh --print)/bin/python
+[ -x "$pytorch" ] || usage_error "--no-install needs the PyTorch that tests/python/environment.sh installs"
 build=build/release
 configuration=()
 if [ -n "$ucx" ]; then
@@ -139,12 +141,11 @@ measure_with_pytorch() (
   script=tests/bench/pytorch/$2.py
   cd "$1" && [ -f "$script" ] || exit 0
   left_out() { echo "$script: left out, because $1"; exit 0; }
-  python=("$(tests/python/environment.sh --print)/bin/python")
-  [ -x "${python[0]}" ] || left_out "tests/python/environment.sh has not installed PyTorch"
+  python=("$pytorch")
   if [[ "$2" = gpu_counts || ("$2" = host_copies && -z "$gpu") ]]; then
     grep -q gpu_double_runtime "$build/build.ninja" || left_out "the driver's double needs CUDA 13"
     cmake --build "$build" --target gpu_double_runtime >/dev/null || exit 1
-    python=(tests/gpu_double/with_pytorch.sh "$build" "${python[0]}")
+    python=(tests/gpu_double/with_pytorch.sh "$build" "$pytorch")
   fi
   WEIGHTMESH_BUILD=$PWD/$build "${python[@]}" -B "$script" "${@:3}"
 )
@@ -155,7 +156,7 @@ measure() {
   if [ "$2" = model_bench ]; then
     # This tree's script measures both revisions. The other revision may be unable to do a row.
     [ "$1" = . ] || options+=(--failures "$rows/failures")
-    /usr/bin/python3 -B tests/bench/links/model_bench.py --checkout "$1" --build "$1/$build" "${options[@]}"
+    "$pytorch" -B tests/bench/links/model_bench.py --checkout "$1" --build "$1/$build" "${options[@]}"
   elif [ -f "tests/bench/pytorch/$2.py" ]; then
     measure_with_pytorch "$1" "$2" "${options[@]}"
   elif [ "$1" = . ] || [ -x "$1/$build/bin/$2" ]; then

@@ -313,7 +313,7 @@ def saves_on_a_thread():
 def waits_for_a_file():
     """The others poll for rank 0's file. Its average must give up within the group's timeout."""
     model = trained_counter()
-    for first in range(0, SIZE, 2):  # new_subgroups of PyTorch 1.13 needs CUDA
+    for first in range(0, SIZE, 2):
         dist.new_group([first, first + 1], timeout=datetime.timedelta(seconds=10))
     if RANK == 0:
         torch.save(model.state_dict(), "awaited.pt")

@@ -7,7 +7,6 @@ random order. After each, whatever is dead is started again, and all four must t
 At the end all must have saved the same model.
 """
 
-import contextlib
 import multiprocessing
 import random
 import shutil
@@ -15,13 +14,11 @@ import socket
 import time
 
 import torch
+import torch._dynamo  # takes seconds, so do it once before the forks
 from daemons import BUILD, PATIENT, DaemonTest
 
 # isort: split
 from faults import chaos_trainer
-
-with contextlib.suppress(ImportError):  # PyTorch 1.13 has none
-    import torch._dynamo  # takes seconds, so do it once before the forks
 
 MACHINES = 4
 SECONDS_MAX = 200
