@@ -289,6 +289,7 @@ TEST(StartChoiceTest, ThePollsTellEachFounderWhatAllFilesTogetherWould) {
       if (!std::ranges::contains(winners, k)) order.push_back(k);
     }
     std::vector<weightmesh_holder> all;
+    all.reserve(order.size());
     for (const size_t k : order) all.push_back(founders[k]);
     const StartChoice expected = ChooseStart(all, run_step);
     for (size_t own = 0; own < all.size(); ++own) {
