@@ -244,7 +244,7 @@ class Chooser {
 };
 
 // Whether `other` is a reason not to simply resume from the founder with the highest step.
-bool Objects(const Holder& highest, const Holder& other, uint64_t run_step) {
+bool Disagrees(const Holder& highest, const Holder& other, uint64_t run_step) {
   const StartChoice choice = ChooseStart(std::array{highest, other}, run_step);
   if (choice.verdict != WEIGHTMESH_RESUME || choice.best != 0 || choice.enters_again) return true;
   // A file that is dropped, or is of another job, must be known to all founders.
@@ -253,15 +253,15 @@ bool Objects(const Holder& highest, const Holder& other, uint64_t run_step) {
 
 }  // namespace
 
-// The highest step wins the first poll, and an objection the second. If there is none, the polls
+// The highest step wins the first poll, and one that disagrees the second. If all agree, the polls
 // end. Otherwise each remaining founder wins one.
 std::optional<uint64_t> NextPoll(std::span<const Holder> heard, const Holder& own, bool is_heard,
                                  size_t count, uint64_t run_step) {
   if (count < 2 || heard.size() >= count) return std::nullopt;
   if (heard.empty()) return own.entered_step;
-  if (heard.size() == 2 && !Objects(heard[0], heard[1], run_step)) return std::nullopt;
+  if (heard.size() == 2 && !Disagrees(heard[0], heard[1], run_step)) return std::nullopt;
   if (is_heard) return 0;
-  return Objects(heard[0], own, run_step) ? 2 : 1;
+  return Disagrees(heard[0], own, run_step) ? 2 : 1;
 }
 
 StartChoice ChooseStart(std::span<const weightmesh_holder> founders, uint64_t run_step) {
