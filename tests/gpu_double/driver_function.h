@@ -19,4 +19,9 @@ Function* DriverFunction(const char* name) {
   std::abort();
 }
 
+// Whether the driver is the mock, which alone has faults and settings.
+inline bool IsGpuDouble() {
+  return ::dlsym(::dlopen("libcuda.so.1", RTLD_NOW), "cuDoubleCounts") != nullptr;
+}
+
 }  // namespace weightmesh

@@ -66,5 +66,6 @@ weightmesh_tests(process_streaming_gpu CI course streaming OBJECTS_OF process_st
 
 # The daemon refuses GPU snapshots if its UCX has no CUDA, which is so on most machines.
 if(ucx_with_cuda)
-  weightmesh_tests(process_gpu CI gpu_failure gpu_snapshots LIBRARIES weightmesh_process_testing GPU UCX_WITH_CUDA)
+  weightmesh_tests(process_gpu CI gpu_snapshots LIBRARIES weightmesh_process_testing GPU UCX_WITH_CUDA)
+  weightmesh_tests(process_gpu_faults CI gpu_failure LIBRARIES weightmesh_process_testing GPU_DOUBLE UCX_WITH_CUDA)
 endif()

@@ -2,6 +2,7 @@
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 
+#include <algorithm>
 #include <atomic>
 #include <cstdlib>
 #include <functional>
@@ -11,6 +12,7 @@
 
 #include "cuda/cuda_device.h"
 #include "daemon/transport/ucx/ucx_transport.h"
+#include "tests/gpu_double/driver_function.h"
 #include "tests/runtime/mini_mesh.h"
 #include "tests/runtime/snapshot_trainer.h"
 
@@ -36,9 +38,18 @@ struct Places {
   std::optional<CUdevice> second;
 };
 
+int CountGpus() {
+  int count = 0;
+  EXPECT_EQ(DriverFunction<CUresult(unsigned)>("cuInit")(0), CUDA_SUCCESS);
+  EXPECT_EQ(DriverFunction<CUresult(int*)>("cuDeviceGetCount")(&count), CUDA_SUCCESS);
+  return count;
+}
+
 class GpuOverUcx : public testing::TestWithParam<Places> {};
 
 TEST_P(GpuOverUcx, SnapshotsMoveBetweenDaemons) {
+  if (!IsGpuDouble() && std::max(GetParam().first, GetParam().second) >= CountGpus())
+    GTEST_SKIP() << "this machine has only one GPU";
   const MiniMesh mesh(
       2, absl::Milliseconds(50), [] { return OpenUcx(); }, OpenGpus);
   SnapshotTrainer first(mesh.socket(0), "first", GetParam().first);
@@ -67,6 +78,7 @@ INSTANTIATE_TEST_SUITE_P(Places, GpuOverUcx,
 
 // On a GPU that sees remote writes late, the trainer would read old data.
 TEST(GpuOverUcxTest, ASegmentThatTheGpuMayNotSeeIsNotDelivered) {
+  if (!IsGpuDouble()) GTEST_SKIP() << "only the mock driver can be made to fail";
   ::setenv("WEIGHTMESH_GPU_DOUBLE_WRITES_ORDERING", "0", 1);
   ::setenv("WEIGHTMESH_GPU_DOUBLE_FAULTS", "cuFlushGPUDirectRDMAWrites:1=1", 1);
   std::atomic<int> failures{0};

@@ -122,15 +122,22 @@ TEST_F(GpuTrainerTest, ManagedMemory) {
   Check(cuda_, cuda_.MemFree(memory));
 }
 
-// As PyCUDA has it by default. Kernels of the primary context cannot use such memory.
-TEST_F(GpuTrainerTest, WeightsInAContextOfTheirOwnAreRefused) {
+// As PyCUDA has it by default. NVIDIA's driver lets the primary context reach such memory, although
+// its manual does not promise that. The mock does not.
+TEST_F(GpuTrainerTest, WeightsInAContextOfTheirOwnAreRefusedUnlessReachable) {
   CUcontext own = nullptr;
   Check(cuda_,
         DriverFunction<CUresult(CUcontext*, unsigned, CUdevice)>("cuCtxCreate_v2")(&own, 0, 0));
   {
     const GpuArray<float> second(gpu_, GpuWeights::kParameters);
-    EXPECT_EQ(trainer_.Attach({weights_.first, second.data(), gpu_.stream()}), WEIGHTMESH_INVALID);
-    EXPECT_HAS(trainer_.message(), "weights.data[1] was allocated in a CUDA context of its own");
+    const GpuWeights used = {weights_.first, second.data(), gpu_.stream()};
+    if (IsGpuDouble()) {
+      EXPECT_EQ(trainer_.Attach(used), WEIGHTMESH_INVALID);
+      EXPECT_HAS(trainer_.message(), "weights.data[1] was allocated in a CUDA context of its own");
+    } else {
+      trainer_.ExpectToTrain(used);
+      trainer_.Detach();
+    }
   }
   Check(cuda_, DriverFunction<CUresult(CUcontext)>("cuCtxDestroy_v2")(own));
 }

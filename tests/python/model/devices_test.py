@@ -96,8 +96,8 @@ class Costs(MeshTest):
         self.assertEqual(found[0], found[1])
 
     def test_small_tensors_reach_their_host_copies_with_one_wait(self):
-        self.enterContext(gpus.old_driver())
         self.addCleanup(devices._find_obstacle.cache_clear)
+        self.enterContext(gpus.old_driver())
         for dtype in torch.float32, torch.bfloat16:
             model = filled(1, tensors=20, dtype=dtype)
             weights = ModuleWeights(model, frozen=False, master_weights=None)
