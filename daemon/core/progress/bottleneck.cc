@@ -154,7 +154,7 @@ Finding RareSyncs(const PacedReplicas& replicas) {
   }
   if (explains(encoding) && !waits) {
     return Blame(Bottleneck::kEncoding, Outlier(replicas, &Pace::encoding_steps), "encoding on ",
-                 "encoding", evidence, "Take larger batches, or keep the model on a CUDA device");
+                 "encoding", evidence, "Take larger batches, or move a CPU model to a GPU");
   }
   const PacedReplica& owner = WithHighest(replicas, &Pace::owner_share);
   if (owner.pace.owner_share >= kBusyOwnerShare) {
