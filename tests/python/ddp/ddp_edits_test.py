@@ -97,6 +97,17 @@ class Edits(unittest.TestCase):
                 trainers[rank].weights.copy_(trainers[rank].ema)
                 self.assertIn("has swapped", obstacle(trainers, step))
 
+    def test_after_skipped_updates_a_clamp_is_no_jump_but_a_reset_is(self):
+        trainer = Trainer("", steps=5)
+        watch, weights = trainer.watch, trainer.weights
+        for _ in range(3):
+            watch.on_sync_point(watch.sample())
+            watch.after_update()
+        weights.clamp_(max=weights.max() - 0.01)
+        self.assertFalse(watch.on_sync_point(watch.sample()))
+        weights.normal_(std=0.1)
+        self.assertTrue(watch.on_sync_point(watch.sample()))
+
     def reported_as_replaced(self, *moves):
         """Updates each tensor by 1, and then edits it by its move. Returns the reported indices."""
         parameters, reported = [torch.zeros(8) for _ in moves], []

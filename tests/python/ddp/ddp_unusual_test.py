@@ -29,6 +29,7 @@ class Unusual(DdpTest):
         names += "keeps_tensors_of_its_own", "writes_one_file_everywhere"
         names += "swaps_float64_everywhere", "restores_a_part_of_an_old_backup"
         names += "edits_an_old_backup", "swaps_everywhere_after_weight_noise"
+        names.append("evaluates_alone_with_weight_noise_and_a_clamp")
         if HAS_DISTRIBUTED_CHECKPOINT:
             names.append("saves_each_ranks_position")
         # Keeps only the first entry of PYTHONPATH, the folder that installs the hooks.

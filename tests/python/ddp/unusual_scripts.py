@@ -192,6 +192,31 @@ def swaps_everywhere_after_weight_noise():
     net.weight.data = live
 
 
+def evaluates_alone_with_weight_noise_and_a_clamp():
+    """The other ranks wait just before their next update, as they do in a GradScaler.
+
+    Their noise is gone there, but no sync has come since their last clamp.
+    """
+    net = Counter()
+    net.bounded = torch.nn.Parameter(torch.arange(32.0))
+    net.register_forward_hook(lambda module, inputs, loss: loss - module.bounded.sum() / 32)
+    model, optimizer = DistributedDataParallel(net), torch.optim.SGD(net.parameters(), 1)
+    for step in range(6):
+        optimizer.zero_grad()
+        clean = [unseen(each).clone() for each in net.parameters()]
+        for each in net.parameters():
+            each.data.add_(0.01)
+        model(RANK).backward()
+        for each, old in zip(net.parameters(), clean):
+            each.data.copy_(old)
+        dist.all_reduce(torch.zeros(1))
+        optimizer.step()
+        net.bounded.data.clamp_(max=30)
+        if (RANK, step) == (0, 4):
+            net.eval().train()
+            assert net.has_all_ranks() and net.bounded.max() <= 30.1, net.state_dict()
+
+
 def restores_a_part_of_an_old_backup():
     """Restores one of two parameters from before an average. The next step must redo it."""
     net = Counter()

@@ -32,6 +32,7 @@ _REPLACEMENT_UPDATES_MIN = 8
 # also covers the rounding errors that SAM leaves behind when it subtracts its perturbation.
 _DECAY_REST_MAX = 0.1
 _REMEMBERED_EDITS = 256  # more than the steps by which one machine can lead another
+_REMEMBERED_UPDATES = 8  # more than a GradScaler usually skips in a row
 
 
 class _Kind(enum.IntEnum):
@@ -47,8 +48,10 @@ class LastingEdits:
     """The edits that one rank's script has kept. `initial` is a sample of its first weights."""
 
     def __init__(self, initial: WeightSample) -> None:
-        # The weights before and after the last optimizer update.
-        self._last_update: tuple[WeightSample, WeightSample] | None = None
+        # The weights before and after each of the last optimizer updates.
+        self._updates: collections.deque[tuple[WeightSample, WeightSample]] = collections.deque(
+            maxlen=_REMEMBERED_UPDATES
+        )
         self.usual = Edit()  # the edit that is a regular part of the script's steps
         self._usual_kind = _Kind.CLAMP
         # Tracks moving averages and Lookahead's slow weights, to which an edit may lead.
@@ -65,11 +68,22 @@ class LastingEdits:
 
     @property
     def has_seen_update(self) -> bool:
-        return self._last_update is not None
+        return bool(self._updates)
 
-    def set_last_update(self, before: WeightSample, after: WeightSample) -> None:
-        """Sets the optimizer update against which the size of each edit is judged."""
-        self._last_update = before, after
+    def add_update(self, before: WeightSample, after: WeightSample) -> None:
+        """Adds an optimizer update, against which the size of each edit is then judged."""
+        self._updates.append((before, after))
+
+    def correct_last_update(self, before: WeightSample, after: WeightSample) -> None:
+        if self._updates:
+            self._updates.pop()
+        self.add_update(before, after)
+
+    @property
+    def _last_update(self) -> tuple[WeightSample, WeightSample] | None:
+        """The last one that has moved the weights. Beside a skipped one, any edit is a jump."""
+        moving = (each for each in reversed(self._updates) if not WeightSample.equals(*each))
+        return next(moving, self._updates[-1] if self._updates else None)
 
     def update_distance(self) -> float:
         """How far the last update has moved the sampled weights; 0 before the first one."""

@@ -237,7 +237,7 @@ class Voter:
         elif not self._replica.fits_model():
             obstacle = "has moved its model or changed its layers. Call model.eval() before that"
         # A rank that requests the average itself is judged by its edit instead.
-        elif watch.is_perturbed(now) and request is None:
+        elif request is None and watch.is_perturbed(now) and not watch.is_ready_for_update(now):
             obstacle = "has perturbed its weights within an update"
         # This rank has since reset the weights that the requester wants to average.
         elif watch.jump_step > key.step:

@@ -102,6 +102,7 @@ class WeightWatch:
         # The script has changed its weights between a forward pass and the update, as with weight
         # noise. So only the moment after an update is safe for a sync.
         self.restores_before_updates = False
+        self._at_step_start = self._baseline  # of the last deferred step, such as with its noise
 
         self.is_averaged = False  # the baseline is the result of an average
         self._weights_before_average: WeightSample | None = None  # to recognize a restored backup
@@ -130,6 +131,16 @@ class WeightWatch:
         if not self._expects_update():
             return False
         return not (now.equals(self._baseline) or self.has_undone_average(now))
+
+    def is_ready_for_update(self, now: WeightSample) -> bool:
+        """Whether the script has taken this step's noise back, so that only its usual edit is left.
+
+        Such a script syncs right after its updates, so a clamp behind them is not yet part of the
+        baseline, and makes the weights look perturbed.
+        """
+        if not self.restores_before_updates or self._passes.has_open_graph():
+            return False
+        return not (now.equals(self._at_step_start) or self.may_be_swapped(now))
 
     def is_within_step(self) -> bool:
         """Whether the script is between a training pass and the optimizer's update."""
@@ -168,6 +179,7 @@ class WeightWatch:
     def on_deferred_step(self, now: WeightSample) -> None:
         """Counts a step without a sync, and keeps its weights for `check_last_update`."""
         self._deferred_steps += 1
+        self._at_step_start = now
         if self._passes.awaits_update:
             self._at_deferred_forward = now
 
@@ -181,7 +193,7 @@ class WeightWatch:
             self._accept_as_lasting(self._baseline, now, step, latest_step=step)
             if self._passes.awaits_update:  # the change is an update that no hook has seen
                 self.updates += 1
-                self.lasting.set_last_update(self._baseline, now)
+                self.lasting.add_update(self._baseline, now)
             self.is_averaged = False
         self.lasting.add_to_moving_averages(now)
         self._baseline = self._update_origin = now
@@ -205,7 +217,7 @@ class WeightWatch:
     def after_update(self) -> None:
         """Makes the updated weights the baseline. The hooks work, so syncs may now wait longer."""
         self.after_sync()
-        self.lasting.set_last_update(self._update_origin, self._baseline)  # with the step's sync
+        self.lasting.add_update(self._update_origin, self._baseline)  # with the step's sync
         if self._passes.awaits_update:  # further optimizers of the same step do not count
             self.updates += 1
         self._deferred_steps, self._deferred_steps_max = 0, _DEFERRED_STEPS_MAX
@@ -225,7 +237,7 @@ class WeightWatch:
         if start is None or start.baseline.equals(start.weights):
             return
         # `after_update` has measured the edit and the update together. Measure the update alone.
-        self.lasting.set_last_update(start.weights, self._baseline)
+        self.lasting.correct_last_update(start.weights, self._baseline)
         # A forward pass that is a sync point makes its weights the baseline, so any edit came after
         # it. Only a deferred pass can have seen this edit already.
         deferred = self._at_deferred_forward
