@@ -108,6 +108,23 @@ class Edits(unittest.TestCase):
         weights.normal_(std=0.1)
         self.assertTrue(watch.on_sync_point(watch.sample()))
 
+    def test_weights_are_ready_for_their_update_only_once_the_noise_is_gone(self):
+        trainer = Trainer("clamp", steps=5)
+        watch, weights = trainer.watch, trainer.weights
+        trainer.passes.has_open_graph = lambda: False
+        watch.restores_before_updates = True
+        clean = weights.clone()
+        weights[0, 0] += 1e-3  # as small as a clamp
+        watch.on_deferred_step(watch.sample())
+        self.assertFalse(watch.is_ready_for_update(watch.sample()))
+        weights.copy_(clean)
+        self.assertTrue(watch.is_ready_for_update(watch.sample()))
+        trainer.passes.has_open_graph = lambda: True
+        self.assertFalse(watch.is_ready_for_update(watch.sample()))
+        trainer.passes.has_open_graph = lambda: False
+        weights += 0.05 * torch.randn(8, 32)  # another perturbation, as by SAM
+        self.assertFalse(watch.is_ready_for_update(watch.sample()))
+
     def reported_as_replaced(self, *moves):
         """Updates each tensor by 1, and then edits it by its move. Returns the reported indices."""
         parameters, reported = [torch.zeros(8) for _ in moves], []
