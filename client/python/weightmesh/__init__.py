@@ -15,19 +15,43 @@ for rank 0, so a script asks `weightmesh.is_writer(folder)` before it writes fil
 
 `weightmesh run` starts a script with its daemon. A notebook calls `weightmesh.launch(line)` instead.
 """
+import importlib
 import logging
+from typing import TYPE_CHECKING
 
 from ._base import once
-from ._mesh.mesh import Mesh, Round
-from ._mesh.writer import is_writer
-from ._native import library as _library
-from .launcher.notebook import Job, launch
+
+if TYPE_CHECKING:
+    from ._mesh.mesh import Mesh, Round
+    from ._mesh.writer import is_writer
+    from .launcher.notebook import Job, launch
 
 __all__ = ["Job", "Mesh", "Round", "is_writer", "launch", "version"]
+
+# Each is imported at its first use, because the launcher needs no Mesh, and a trainer no launcher.
+_MODULES = {
+    "Mesh": "._mesh.mesh",
+    "Round": "._mesh.mesh",
+    "is_writer": "._mesh.writer",
+    "Job": ".launcher.notebook",
+    "launch": ".launcher.notebook",
+}
 
 logging.getLogger("weightmesh").addFilter(once.is_news)
 
 
+def __getattr__(name: str) -> object:
+    if name not in _MODULES:
+        raise AttributeError(f"module 'weightmesh' has no attribute {name!r}")
+    return getattr(importlib.import_module(_MODULES[name], __name__), name)
+
+
+def __dir__() -> list[str]:
+    return [*globals(), *_MODULES]
+
+
 def version() -> str:
     """The release of the library."""
-    return _library.library().weightmesh_version().decode()
+    from ._native import library
+
+    return library.library().weightmesh_version().decode()
