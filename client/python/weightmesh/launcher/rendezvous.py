@@ -27,8 +27,11 @@ from .node.job_link import JobLink
 from .node.node import Node
 
 _PAUSE_SECONDS = 0.05  # between two polls of our daemon
-_HANDSHAKE_PAUSE_SECONDS = 1  # between two probes of a member that refuses at once
-_PAUSE_GROWTH = 3  # the backoff factor for a member that is slow or silent
+# Our daemon finds the job by itself, and a probe only explains why it has not. Each costs a process
+# here and a handshake there, so the pause between two probes grows by a factor.
+_FIRST_PROBE_PAUSE_SECONDS = 3
+_PAUSE_GROWTH = 3
+_REFUSED_PAUSE_SECONDS_MAX = 9  # if all members refuse at once, so that none is overloaded
 # Even if all given members refuse us, wait this long. If this machine has been in the job before,
 # its other machines reconnect to it within this time.
 _RECONNECT_SECONDS = 5
@@ -70,7 +73,7 @@ class Rendezvous:
         Otherwise raises Stop. Under Slurm, `join_files` shows whether task 0 has given up.
         """
         began = tried_at = time.monotonic()
-        pause = self._pause_after(_HANDSHAKE_PAUSE_SECONDS)
+        pause = float(_FIRST_PROBE_PAUSE_SECONDS)
         awaits_next = False  # the members are still in a job that this machine has finished
         while not (job.flag("has_met") and (job.replicas or self.replicas)):
             time.sleep(_PAUSE_SECONDS)
@@ -102,9 +105,9 @@ class Rendezvous:
             self._try_members()  # for `start_over`: the member may have come since the last try
 
     def _pause_after(self, last_pause: float) -> float:
-        """The next pause. All machines may probe one member, so back off if it is slow."""
+        pause = _PAUSE_GROWTH * last_pause
         refuse_at_once = all(each.is_closed or each.is_final for each in self._contacts.values())
-        return _HANDSHAKE_PAUSE_SECONDS if refuse_at_once else _PAUSE_GROWTH * last_pause
+        return min(pause, _REFUSED_PAUSE_SECONDS_MAX) if refuse_at_once else pause
 
     def _try_members(self) -> None:
         """Probes the members in turn until one accepts us. Prints each one's first problem."""
