@@ -26,4 +26,8 @@ if [ "$wanted" != "$(cat "$folder/installed.txt" 2>/dev/null)" ]; then
   "$folder/bin/python" -m pip install --quiet --no-cache-dir --requirement "$requirements"
   echo "$wanted" >"$folder/installed.txt"
 fi
+# The tests import PyTorch a thousand times, and a quarter of each import would go into collecting garbage.
+for packages in "$folder"/lib/python3*/site-packages; do
+  echo 'import gc; gc.set_threshold(50_000)' >"$packages/rare_collections.pth"
+done
 echo "Python packages: all are in $folder."

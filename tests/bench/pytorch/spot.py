@@ -101,7 +101,6 @@ class Job(contextlib.ExitStack):
             "WEIGHTMESH_LIBRARY": str(BUILD / "lib/libweightmesh.so"),
             "ACCELERATE_USE_CPU": "true",
             "GLOO_SOCKET_IFNAME": "lo",
-            "PYTHONPYCACHEPREFIX": str(self.folder / "bytecode"),
             "NOTES": str(self.folder),
             "RANKS_MAX": str(self.ranks_max),
         }

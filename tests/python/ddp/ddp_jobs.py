@@ -5,10 +5,15 @@ between machines only now and then. The jobs are real processes on this host. A 
 it sees as *notes*: JSON lines of [event, value] in a file for each rank.
 """
 
+import contextlib
+import glob
 import json
+import os
 import pathlib
 import re
+import tempfile
 
+from ddp.differential.forks import start_fork_server
 from launcher.jobs import JobTest
 from launcher.launches import eventually, read_text
 
@@ -70,3 +75,34 @@ class DdpTest(JobTest):
     def assert_healthy(self, launch):
         self.assert_ends(launch, 0)
         self.assertEqual([x for x in launch.errors().splitlines() if not NEWS.search(x)], [])
+
+
+class ForkingDdpTest(DdpTest):
+    """`self.python` runs a script in a fork of one process that has imported PyTorch already."""
+
+    preloaded = ()  # further modules to import once
+
+    @classmethod
+    def setUpClass(cls):
+        super().setUpClass()
+        cls.common = pathlib.Path(cls.enterClassContext(tempfile.TemporaryDirectory()))
+        environment = {**os.environ, "OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1"}
+        cls.python = start_fork_server(
+            cls.enterClassContext, cls.common, environment, cls.preloaded
+        )
+
+    def setUp(self):
+        super().setUp()
+        self.addCleanup(self.await_forks)
+
+    def await_forks(self):
+        """Waits for the scripts, which outlive their launcher briefly and may still write."""
+        eventually(lambda: not self.working_processes(), self.working_processes)
+
+    def working_processes(self):
+        found = []
+        for link in glob.glob("/proc/[0-9]*/cwd"):
+            with contextlib.suppress(OSError):
+                if os.readlink(link).startswith(str(self.folder)):
+                    found.append(link)
+        return found

@@ -2,24 +2,25 @@
 
 import unittest
 
-from ddp.ddp_jobs import PLAIN, DdpTest
+from ddp.ddp_jobs import PLAIN, ForkingDdpTest
 from ddp.differential.installed import HAS_FSDP2
 
 READING = PLAIN.with_name("reading_scripts.py")
 
 
-class Reads(DdpTest):
+class Reads(ForkingDdpTest):
     def test_exports_masks_and_moving_averages_are_equal_on_all_ranks(self):
         names = ["exports", "exports_on_rank_0", "exports_after_updates_by_hand", "prunes"]
         names.append("evaluates_a_moving_average")
         names += "saves_a_moving_average_on_rank_0", "keeps_copies_that_differ_by_rank"
         names += "uses_a_teacher", "deletes_its_model", "ends_with_a_moving_average"
-        self.assert_healthy(self.ddp("--local=2", "--nproc-per-node=2", READING, *names))
+        launch = self.ddp("--local=2", "--nproc-per-node=2", *self.python, READING, *names)
+        self.assert_healthy(launch)
         self.assertEqual(self.assert_equal_on(range(4), "ended"), names)
         self.assert_equal_on(range(4), "average")
 
     def assert_counts_each_update_once(self, script):
-        self.assert_healthy(self.ddp("--local=3", READING, script))
+        self.assert_healthy(self.ddp("--local=3", *self.python, READING, script))
         self.assertEqual(self.assert_equal_on(range(3), "updates"), [[20, 20]])
 
     def test_rank_0_evaluates_a_moving_average_before_its_last_update(self):
@@ -31,7 +32,8 @@ class Reads(DdpTest):
     @unittest.skipUnless(HAS_FSDP2, "this PyTorch is too old")
     def test_they_also_work_with_fsdp2_and_compiled_code(self):
         names = "reads_within_compiled_code", "evaluates_a_sharded_moving_average"
-        self.assert_healthy(self.ddp("--local=2", "--nproc-per-node=2", READING, *names))
+        launch = self.ddp("--local=2", "--nproc-per-node=2", *self.python, READING, *names)
+        self.assert_healthy(launch)
 
 
 if __name__ == "__main__":

@@ -8,17 +8,17 @@ marker* is the file by which a stopped job finds its checkpoint again.
 import unittest
 
 import torch
-from ddp.ddp_jobs import NEWS, RESCUED
+from ddp.ddp_jobs import NEWS, RESCUED, ForkingDdpTest
 from ddp.sharded_jobs import SHARDED, ShardedTest
 from weightmesh._ranks.ranks import Ranks
 from weightmesh.integrations._resume_marker import ResumeMarker
 
 
-class Scripts(ShardedTest):
+class Scripts(ShardedTest, ForkingDdpTest):
     def test_all_layouts_learn_and_the_rest_is_refused(self):
         trainings = "compiled", "skips_alone", "takes_turns", "thaws", "saves_alone"
         names, ranks = ("interface", "axes", "layouts", *trainings, "wrong"), range(4)
-        launch = self.ddp("--local=2", "--nproc-per-node=2", SHARDED, *names)
+        launch = self.ddp("--local=2", "--nproc-per-node=2", *self.python, SHARDED, *names)
         for name in ("axes", "replicate", *trainings):  # Each has its own time limit.
             self.await_note(launch, 0, name)
         self.assert_ends(launch, 0)

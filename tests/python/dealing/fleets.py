@@ -75,8 +75,6 @@ class FleetTest(TrainerJobTest):
         return {
             "SCRIPT": json.dumps(self.script._asdict()),
             "MACHINE": str(machine),
-            "PYTHONPYCACHEPREFIX": str(self.common / "bytecode"),
-            "PYTHONDONTWRITEBYTECODE": "",
             "ACCELERATE_USE_CPU": "true",
         }
 

@@ -25,9 +25,6 @@ class FleetTest(PlainJobTest):
         """Waits until machine k keeps a copy of a checkpoint."""
         eventually(lambda: list(self.disk(k).glob(".weightmesh-saves-*.backup")), lambda: "no copy")
 
-    def ddp(self, *words, **variables):
-        return super().ddp(*words, PYTHONPYCACHEPREFIX=str(self.common / "bytecode"), **variables)
-
     def status(self):
         (asked := self.weightmesh("status")).wait()
         return asked.output()

@@ -2,54 +2,23 @@
 
 It is the base class for tests that end and restart jobs. Each machine is a real `weightmesh run` on
 loopback. `way` selects how the script trains, and `out` where it saves. The script records each
-step as a *note*, which the test reads. A fork server imports PyTorch once, so that the scripts
-start quickly.
+step as a *note*, which the test reads.
 """
 
-import contextlib
-import glob
 import os
 import pathlib
-import tempfile
 
-from ddp.ddp_jobs import DdpTest
-from ddp.differential.forks import start_fork_server
+from ddp.ddp_jobs import ForkingDdpTest
 from launcher.launches import eventually
 
 SCRIPT = pathlib.Path(__file__).resolve().with_name("trainers.py")
 SAVE_STEPS = 20
 
 
-class TrainerJobTest(DdpTest):
-    preloaded = ()
+class TrainerJobTest(ForkingDdpTest):
     way = "ddp-plain"
     out = "out"
     machines = 2
-
-    @classmethod
-    def setUpClass(cls):
-        super().setUpClass()
-        cls.common = pathlib.Path(cls.enterClassContext(tempfile.TemporaryDirectory()))
-        environment = {**os.environ, "OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1"}
-        cls.python = start_fork_server(
-            cls.enterClassContext, cls.common, environment, cls.preloaded
-        )
-
-    def setUp(self):
-        super().setUp()
-        self.addCleanup(self.await_forks)
-
-    def await_forks(self):
-        """Waits for the scripts, which outlive their launcher briefly and may still write."""
-        eventually(lambda: not self.working_processes(), self.working_processes)
-
-    def working_processes(self):
-        found = []
-        for link in glob.glob("/proc/[0-9]*/cwd"):
-            with contextlib.suppress(OSError):
-                if os.readlink(link).startswith(str(self.folder)):
-                    found.append(link)
-        return found
 
     def disk(self, k):
         (folder := self.folder / f"disk{k}").mkdir(exist_ok=True)
@@ -67,8 +36,6 @@ class TrainerJobTest(DdpTest):
             MACHINE=str(k),
             OMP_NUM_THREADS="1",
             HOME=str(self.disk(k)),
-            PYTHONPYCACHEPREFIX=str(self.common / "bytecode"),
-            PYTHONDONTWRITEBYTECODE="",
             WEIGHTMESH_RUN_ID=self.folder.name,  # parallel tests use the same token
         )
         if checkout := os.environ.get("WEIGHTMESH_TEST_CHECKOUT"):

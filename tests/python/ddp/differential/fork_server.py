@@ -49,7 +49,6 @@ def imitate_stub(request, streams):
     os.environ.update(environment)
     paths = environment["PYTHONPATH"].split(os.pathsep)
     sys.path[:1] = os.path.dirname(sys.argv[0]), *paths
-    sys.pycache_prefix, sys.dont_write_bytecode = environment["PYTHONPYCACHEPREFIX"], False
     # A server that was started in the background has inherited SIG_IGN.
     signal.signal(signal.SIGINT, signal.default_int_handler)
     faulthandler.enable()

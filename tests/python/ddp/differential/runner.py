@@ -31,7 +31,7 @@ from .forks import start_fork_server
 
 HERE = pathlib.Path(__file__).resolve().parent
 FIRST_SEED = int(os.environ.get("WEIGHTMESH_TEST_SEED", 1))
-_FOREIGN_VARIABLES = re.compile("(?i)^SLURM|^RANK|_proxy$|^PYTHON(PATH|DONTWRITEBYTECODE)")
+_FOREIGN_VARIABLES = re.compile("(?i)^SLURM|^RANK|_proxy$|^PYTHONPATH")
 
 
 @dataclasses.dataclass
@@ -67,7 +67,7 @@ class Runner(contextlib.ExitStack):
         self._environment = {
             **inherited,
             "PYTHONPATH": str(checkout / "client/python"),
-            "PYTHONPYCACHEPREFIX": str(self._folder / "bytecode"),
+            "PYTHONDONTWRITEBYTECODE": "1",
             "TMPDIR": str(self._folder),
             "WEIGHTMESH_PROGRAMS": str(BUILD / "bin"),
         }
