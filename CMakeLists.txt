@@ -1,7 +1,7 @@
 # weightmesh: the build. Options, compiler settings and the folders; each folder lists its sources.
 cmake_minimum_required(VERSION 4.4)
 # The only place of the version. Programs, packages and images take it from this line.
-project(weightmesh VERSION 0.7.0 LANGUAGES C CXX
+project(weightmesh VERSION 0.8.0 LANGUAGES C CXX
         DESCRIPTION "Shares the weights of data-parallel replicas by segment-wise gossip")
 if(NOT CMAKE_SYSTEM_NAME STREQUAL "Linux")
   message(FATAL_ERROR "weightmesh runs on Linux only, and this builds for ${CMAKE_SYSTEM_NAME}")

@@ -3,5 +3,5 @@ apiVersion: v2
 name: weightmesh
 description: Runs a weightmesh daemon on each node, through which training jobs exchange their weights
 type: application
-version: 0.7.0  # as in the top CMakeLists.txt
+version: 0.8.0  # as in the top CMakeLists.txt
 kubeVersion: ">=1.29.0-0"

@@ -1,6 +1,6 @@
 """The version number of this package, and the oldest PyTorch that it works with."""
 
-VERSION = "0.7.0"  # as in the top CMakeLists.txt: the package loads no library of another release
+VERSION = "0.8.0"  # as in the top CMakeLists.txt: the package loads no library of another release
 
 
 def is_pytorch_too_old(version: str) -> bool:
