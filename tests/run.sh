@@ -330,14 +330,15 @@ install_old_pytorch() {
 }
 
 # Each older release lies in a folder of its own, before the environment's packages.
-# 5.3 is the first that lets a machine rejoin under --ddp. It would import the environment's package kernels, which is
-# too new for it.
+# 5.3 is the first that lets a machine rejoin under --ddp. The environment's packages kernels and datasets are too new
+# for the releases that bring their own.
 test_old_transformers() {
-  local package folder
-  for package in "transformers[kernels]==5.3" transformers==4.57.6; do
-    folder=$(dirname "$environment")/transformers-${package#*==}
+  local release folder packages
+  for release in "transformers[kernels]==5.3" "datasets==4.4.1 transformers==4.57.6"; do
+    read -ra packages <<<"$release"
+    folder=$(dirname "$environment")/transformers-${release##*==}
     [ -d "$folder" ] || { "$environment/bin/python" -m pip install --quiet --no-cache-dir --upgrade \
-                            --target "$folder.new" "$package" && mv "$folder.new" "$folder"; } || return 1
+                            --target "$folder.new" "${packages[@]}" && mv "$folder.new" "$folder"; } || return 1
     PYTHONPATH=$folder:$PWD/tests/testing:$PWD/tests/python WEIGHTMESH_BUILD=$PWD/build/release \
       "$environment/bin/python" -B -m unittest --verbose integrations.integrations_transformers_test || return 1
   done
