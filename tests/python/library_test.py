@@ -37,6 +37,12 @@ class Loading(unittest.TestCase):
         shutil.copy(LIBRARY, self.folder / "weightmesh")
         self.assertRegex(self.version(), r"^\d+\.\d+\.\d+$")
 
+    def test_the_launcher_starts_without_importing_the_mesh(self):
+        code = "import sys, weightmesh._command; print('weightmesh._mesh.mesh' in sys.modules)\n"
+        code += "from weightmesh import *; print(Mesh.__name__, 'Mesh' in dir(weightmesh))"
+        said = subprocess.check_output([sys.executable, "-Bc", code], cwd=self.folder, text=True)
+        self.assertEqual(said.split(), ["False", "Mesh", "True"])
+
     def test_a_library_of_another_release_is_refused(self):
         for version in "0.0.9", "999.0.0":
             other = self.library(f'const char* weightmesh_version(void) {{ return "{version}"; }}')
