@@ -50,11 +50,11 @@ class Findings(DaemonTest):
         command = sys.executable, "-m", "weightmesh", *words
         return Launch(self.folder, command, spawn, env=environment, cwd=self.folder)
 
-    def train(self, machines: int, ranks: int = 1, **script: int) -> None:
+    def train(self, machines: int, *options: str, ranks: int = 1, **script: int) -> None:
         self.folder = self.new_folder()  # first, so that it outlasts the job that writes into it
         self.machines = self.enter_machines(Machines(machines, mbit=0, queue_ms=200))
         self.token = secrets.token_hex(32)
-        common = "--ddp", f"--nproc-per-node={ranks}", SCRIPT, json.dumps(script)
+        common = "--ddp", *options, f"--nproc-per-node={ranks}", SCRIPT, json.dumps(script)
         roles = [f"--nnodes={machines}", *[f"--join={address(0)}"] * (machines - 1)]
         self.launches = [
             self.start(k, "run", role, f"--node-rank={k}", *common) for k, role in enumerate(roles)
@@ -116,7 +116,7 @@ class Findings(DaemonTest):
         self.assertRegex(self.summary(), finding)
 
     def test_a_slow_link_a_slow_machine_and_two_losses_in_one_job(self) -> None:
-        self.train(4, reduced_floats=10_000)
+        self.train(4, "--keep-going", reduced_floats=10_000)
         link = f"limited by the link of {named(2)}: all machines wait for it"
         slow = f"limited by a slow trainer on {named(1)}"
         dead, failed = f"lost {named(3)} after step", f"lost {named(2)} after step .* failed"
