@@ -168,9 +168,10 @@ Dealer::Report Dealer::MakeReport(View view) {
     std::ranges::sort(times);
     report.pass_us = times[(times.size() - 1) / 2];
   }
+  // This vote may itself be the first sign of a loss, so it tells of the present machines, too.
   for (size_t node = 0; node < view.size(); ++node) {
-    if (view[node].trains == 0)
-      report.absences.push_back({node, view[node].synced_step, view[node].dealt_step});
+    const collective::MachineProgress& seen = view[node];
+    report.sightings.push_back({node, seen.synced_step, seen.dealt_step, seen.trains});
   }
   return report;
 }
@@ -191,10 +192,12 @@ void Dealer::RemoveLost(std::span<const Report> reports, const std::map<uint64_t
     Table::Machine& machine = next.table.machines[node];
     const auto voter = voters.find(node);
     if (!IsMember(machine) || (voter != voters.end() && voter->second.is_new == 0)) continue;
-    Absence known{.synced_step = machine.synced_step};
+    Sighting known{.synced_step = machine.synced_step};
     for (const Report& report : reports) {
-      const auto found = std::ranges::find(report.absences, node, &Absence::node_rank);
-      if (found == report.absences.end()) continue;
+      const auto found = std::ranges::find(report.sightings, node, &Sighting::node_rank);
+      if (found == report.sightings.end()) continue;
+      // The progress of a successor says nothing about the machine that it replaces.
+      if (found->trains != 0 && voter != voters.end()) continue;
       known.synced_step = std::max(known.synced_step, found->synced_step);
       known.dealt_step = std::max(known.dealt_step, found->dealt_step);
     }

@@ -32,11 +32,12 @@ class Dealer {
   // What this machine's daemon knows of all machines, by node rank.
   using View = std::span<const collective::MachineProgress>;
 
-  // A machine that trains no more.
-  struct Absence {
+  // What a rank has last heard of a machine.
+  struct Sighting {
     uint64_t node_rank = 0;
     uint64_t synced_step = 0;  // as in MachineProgress
     uint64_t dealt_step = 0;
+    uint64_t trains = 0;
   };
   struct Report {
     uint64_t node_rank = 0;
@@ -46,10 +47,10 @@ class Dealer {
     uint64_t pass_us = 0;      // 0: not measured yet
     uint64_t is_new = 0;       // 1: it has come late, and this is its first vote
     uint64_t guest_steps = 0;  // those that it has taken before this vote
-    std::vector<Absence> absences = {};
+    std::vector<Sighting> sightings = {};
     void Fields(this auto& self, auto& io) {
       io(self.node_rank, self.version, self.dealt_step, self.synced_step, self.pass_us, self.is_new,
-         self.guest_steps, self.absences);
+         self.guest_steps, self.sightings);
     }
   };
 
