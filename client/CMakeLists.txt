@@ -8,6 +8,7 @@ add_library(weightmesh_client_objects OBJECT
   src/api/course_functions.cc
   src/api/dealer_functions.cc
   src/api/handle_table.cc
+  src/api/memory_functions.cc
   src/api/name_functions.cc
   src/api/resume_functions.cc
   src/api/transfer_functions.cc
@@ -62,6 +63,7 @@ add_library(weightmesh_client_objects OBJECT
   src/model/attach_plan.cc
   src/model/flat_weights.cc
   src/model/tensor_plan.cc
+  src/ranks/audit_hook.cc
   src/ranks/imports.cc
   src/ranks/private_ports.cc
   src/replica/attachment.cc

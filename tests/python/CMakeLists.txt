@@ -1,5 +1,5 @@
 # Tests of the Python package, most with a real daemon.
-weightmesh_python_tests(QUICK curves ddp_exchange ddp_rules folder launched_example library pages)
+weightmesh_python_tests(QUICK audit curves ddp_exchange ddp_rules folder launched_example library pages rendezvous)
 weightmesh_python_tests(
   QUICK checkpoint_file counting course epochs exact_mean global_model saver local_steps mesh own_checkpoint
         privacy progress recorded reports restart steering streaming transfer trees writes

@@ -35,6 +35,8 @@ _log = logging.getLogger("weightmesh")
 _STATISTICS = ("running_mean", "running_var")
 _MOMENTS = "the buffer of share_moments"
 _GPU_COPIES_MAX = 2**21  # elements; with their scratch space they take about 50 MB
+# Each step reads several attributes of each tensor. So many stay in the processor's cache meanwhile.
+_BATCH_TENSORS = 512
 _NEW_MESH = "make a new Mesh, with another run_id"
 _is_trained = operator.attrgetter("requires_grad")
 
@@ -219,7 +221,7 @@ class ModuleWeights(Weights):
     def _fill(self, addresses):
         if self._has_changed():
             self._read_again()
-        # Every training step pays for this, so no loop in Python runs over the tensors.
+        # Every training step pays for this, so no loop in Python runs over single tensors.
         if any(map(_is_trained, self._frozen.values())):
             name = next(name for name, value in self._frozen.items() if value.requires_grad)
             raise ValueError(
@@ -227,8 +229,14 @@ class ModuleWeights(Weights):
                 "be mixed: pass frozen=True to mix frozen parameters from the start, or "
                 + _NEW_MESH
             )
-        places = [list(map(torch.Tensor.data_ptr, self._values))]
-        if not all(map(torch.Tensor.is_contiguous, self._values)):
+        pointers, are_contiguous, trained = [], True, bytearray()
+        for k in range(0, len(self._values), _BATCH_TENSORS):
+            values, owners = self._values[k : k + _BATCH_TENSORS], self._owners[k : k + _BATCH_TENSORS]
+            pointers += map(torch.Tensor.data_ptr, values)
+            are_contiguous &= all(map(torch.Tensor.is_contiguous, values))
+            trained.extend(bytes(len(owners)) if self.is_idle else map(_is_trained, owners))
+        places = [pointers]
+        if not are_contiguous:
             places.append(list(map(torch.Tensor.stride, self._values)))
         masters = None
         if self._find_master is not None:
@@ -236,7 +244,6 @@ class ModuleWeights(Weights):
             places.append([m is not None and m.data_ptr() for m in masters])
         if places != self._places:
             self._place(addresses, places, masters or [None] * len(self._owners))
-        trained = bytes(len(self._owners) if self.is_idle else map(_is_trained, self._owners))
         if trained != self._trained:
             self._trained, self._untrained[: len(trained)] = trained, [not x for x in trained]
         self.loaded.learning_rate = self.optimizers.rate() if self._updates.sums_decay else 0

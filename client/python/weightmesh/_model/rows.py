@@ -65,7 +65,7 @@ class Row:
 def pack(views: Views) -> torch.Tensor:
     """Concatenates views of one type and device into a new flat tensor."""
     if set(map(torch.Tensor.dim, views)) != {1}:
-        views = [each.reshape(-1) for each in views]
+        views = [each if each.dim() == 1 else each.reshape(-1) for each in views]
     # Without `out`, autocast refuses to concatenate tensors of the other half-precision type.
     return torch.cat(list(views), out=views[0].new_empty(0))
 

@@ -5,17 +5,18 @@ this also sees writes through `.data` or NumPy. The samples of tensors are tenso
 arrays are arrays. Either library may be missing.
 
 A step may take several samples of thousands of tensors. So one operator copies all elements of one
-type on a GPU. Those in host memory are joined as bytes, which is ten times as fast.
+type on a GPU. The library joins those in host memory, which is far faster.
 """
 
 from __future__ import annotations
 
-import ctypes
 import functools
 import itertools
 import sys
 from typing import Any, NamedTuple
 from collections.abc import Container, Hashable, Sequence
+
+from .._native.memory import Pieces
 
 # Taken from the middle of each tensor. An update or a load changes nearly all elements, so a few
 # are enough.
@@ -58,12 +59,12 @@ class _Kind(NamedTuple):
     """The sampled elements of the tensors that are copied together."""
 
     views: list[Any]
-    memories: list[Any] | None  # the same as buffers, if they are in host memory
+    pieces: Pieces | None  # the same, if they are in host memory
 
     def take(self) -> Any:
         first = self.views[0]
-        if self.memories is not None:
-            return _Bytes(bytearray().join(self.memories), first.dtype)
+        if self.pieces is not None:
+            return _Bytes(self.pieces.read(), first.dtype)
         # Without `out`, autocast refuses to concatenate tensors of the other half-precision type.
         return sys.modules["torch"].cat(self.views, out=first.new_empty(0))
 
@@ -108,7 +109,7 @@ class Sampler:
             by_kind.setdefault((value.dtype, value.device), {})[k] = middle(value)
         self._sizes = {k: x.numel() for views in by_kind.values() for k, x in views.items()}
         groups = (list(views.values()) for views in by_kind.values())
-        self._kinds = [_Kind(views, _host_memories(views)) for views in groups]
+        self._kinds = [_Kind(views, _host_pieces(views)) for views in groups]
         vars(self).pop("owners", None)
 
 
@@ -123,15 +124,15 @@ def _are_equal(first: Any, second: Any) -> bool:
     return first.device == second.device and bool(first.equal(second))
 
 
-def _host_memories(views: list[Any]) -> list[Any] | None:
-    """The memory of these views as buffers, which the views keep alive. None if any has none."""
+def _host_pieces(views: list[Any]) -> Pieces | None:
+    """The host memory of these views, which they keep alive. None if any has none."""
     tensor = sys.modules["torch"].Tensor
     filled = [each for each in views if each.numel()]
     if not filled or not all(type(x) is tensor and x.is_cpu and x.data_ptr() for x in filled):
         return None
     # A view with gaps is read element by element.
     dense = (y for x in filled for y in ([x] if x.is_contiguous() else x.unbind()))
-    return [memoryview((ctypes.c_char * x.nbytes).from_address(x.data_ptr())) for x in dense]
+    return Pieces((x.data_ptr(), x.nbytes) for x in dense)
 
 
 def middle(value: Any) -> Any:

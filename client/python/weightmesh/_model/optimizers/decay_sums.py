@@ -7,11 +7,12 @@ and a model has few such *cohorts*. So each step computes a sum only for each co
 from __future__ import annotations
 
 import ctypes
-import struct
 from typing import NamedTuple
 from collections.abc import Sequence
 
 import torch
+
+from ..._native.memory import Pieces
 
 
 class GroupDecay(NamedTuple):
@@ -39,8 +40,8 @@ class DecaySums:
         self._tensors: Sequence[torch.Tensor] = ()
         self._formed_for: object = None  # the ids from which the cohorts were formed
         self._cohorts: list[_Cohort] = []
-        self._sums: list[float] = []  # by cohort
-        self._numbers: list[int] = []  # the cohort of each tensor
+        self._sums = (ctypes.c_double * 0)()  # by cohort
+        self._sums_by_tensor = Pieces([])
 
     def set_tensors(self, tensors: Sequence[torch.Tensor]) -> None:
         self._tensors, self._formed_for = tensors, None
@@ -56,10 +57,9 @@ class DecaySums:
             for each in self._cohorts
         ]
         if any(shares):
-            self._sums = [old + new for old, new in zip(self._sums, shares)]
-            packed = [struct.pack("d", each) for each in self._sums]
-            values = b"".join(map(packed.__getitem__, self._numbers))
-            ctypes.memmove(self._array, values, len(values))
+            for number, share in enumerate(shares):
+                self._sums[number] += share
+            self._sums_by_tensor.copy_to(self.address)
 
     def _form_cohorts(
         self, groups: Sequence[GroupDecay], masters: Sequence[torch.Tensor | None]
@@ -69,15 +69,17 @@ class DecaySums:
             for key in group.ids:
                 holders[key] = *holders.get(key, ()), number
         numbers: dict[_Cohort, int] = {}
-        self._numbers = []
+        by_tensor = []
         for tensor, master, first_sum in zip(self._tensors, masters, self._array):
             # Half precision rounds the decay away, unless a float32 copy keeps it.
             decays = master is not None or tensor.element_size() > 2
             own = holders.get(id(tensor), ()) if decays else ()
             cohort = _Cohort(own, holders.get(id(master), ()), first_sum)
-            self._numbers.append(numbers.setdefault(cohort, len(numbers)))
+            by_tensor.append(numbers.setdefault(cohort, len(numbers)))
         self._cohorts = list(numbers)
-        self._sums = [each.first_sum for each in self._cohorts]
+        self._sums = (ctypes.c_double * len(numbers))(*(each.first_sum for each in numbers))
+        first, size = ctypes.addressof(self._sums), ctypes.sizeof(ctypes.c_double)
+        self._sums_by_tensor = Pieces((first + number * size, size) for number in by_tensor)
 
 
 def _share(groups: Sequence[GroupDecay], numbers: Sequence[int]) -> float:

@@ -30,6 +30,7 @@ from typing import Any, Callable, NoReturn
 from ..._base.folder import read_json, write_json
 from ..._base.messages import JOB_IS_OVER, say
 from ..._base.secrets import without_url_secrets
+from ..._native.audit import add_audit_hook
 from .save_record import (
     RESTART_REQUEST,
     START_INFO,
@@ -43,7 +44,7 @@ from .save_record import (
 from .step_note import read_note, write_note
 
 _MOVES = "os.rename", "os.link", "os.symlink", "shutil.copyfile"  # events with (source, target)
-_EVENTS = frozenset(["open", "os.mkdir", *_MOVES])
+_EVENTS = "open", "os.mkdir", *_MOVES
 # The most files that are tracked between two steps. An evaluation may write thousands of samples.
 _FILES_MAX = 256
 
@@ -97,7 +98,7 @@ class ScriptFiles:
         self._buffer_sizes: set[int] = set()
         self._open_save: ScriptSave | None = None  # None until the model has been saved
         if self._keeps_record:
-            sys.addaudithook(self._audit)
+            add_audit_hook(self._audit, _EVENTS)
 
     def begin_training(self, step: Callable[[], int], course: Callable[[], Course]) -> None:
         self._read_step, self._read_course = step, course
@@ -284,7 +285,7 @@ class ScriptFiles:
 
         It runs before the operation, and an exception would make that fail.
         """
-        if event not in _EVENTS or self._pid != os.getpid():
+        if self._pid != os.getpid():
             return
         with contextlib.suppress(OSError, TypeError, ValueError):
             path = os.fsdecode(arguments[0])
