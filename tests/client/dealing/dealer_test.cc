@@ -195,6 +195,17 @@ TEST(Dealer, TheOthersReadWhatALostMachineHasNotSynced) {
   EXPECT_EQ(job.machines.at(0).dealer.progress().repeated, 2 * kUnsyncedSteps);
 }
 
+TEST(Dealer, ALossThatAVoteRevealsCostsNoMoreThanOneThatTheDaemonsReport) {
+  Job job({.ranks = {1, 1, 1}, .passes = 2, .epoch_batches = 120, .steps = 60}, {0, 1, 2});
+  job.RunUntil(15);
+  job.Lose(2);
+  job.view[2].trains = 1;
+  job.Vote();
+  job.view[2].trains = 0;
+  EXPECT_THAT(job.Finish(), Each(1));
+  EXPECT_EQ(job.machines.at(0).dealer.progress().repeated, 2 * kUnsyncedSteps);
+}
+
 TEST(Dealer, ALossAtTheEndIsMadeGood) {
   for (const uint64_t step : {28, 29, 30}) {
     Job job({.ranks = {2, 2}, .passes = 1, .epoch_batches = 10, .steps = 30}, {0, 1});
