@@ -63,6 +63,7 @@ declare -A rows_of=(
   [gpu_counts]="global-waits global-bus"
   [checkpoints]="checkpoint"
   [collectives]="collectives"
+  [lifecycle]="lifecycle"
   [step_overhead]="python"
   [core_bench]="schedule core-steps"
   [spot_bench]="spot-goodput"
@@ -80,7 +81,7 @@ benchmarks=()
 gpu=
 if ldconfig -p | grep -q 'libcuda\.so\.1'; then gpu=gpu_bench; fi  # only where there is a driver
 for benchmark in $gpu memory_bench fragment_bench global_bench owner_bench protocol_bench \
-                 core_bench spot_bench pull_bench link_bench process_bench checkpoints step_overhead collectives \
+                 core_bench spot_bench pull_bench link_bench process_bench checkpoints step_overhead collectives lifecycle \
                  overlap_pace membership_bench churn_bench join_bench mesh_bench model_bench host_copies gpu_counts; do
   for beginning in ${rows_of[$benchmark]}; do
     if [[ "$beginning" == "$only"* || "$only" == "$beginning"* ]]; then
@@ -118,7 +119,7 @@ build_benchmarks() (
     case "$benchmark" in
       memory_bench|fragment_bench|global_bench|owner_bench|protocol_bench|core_bench|pull_bench|link_bench) ;;
       checkpoints|step_overhead|host_copies|gpu_counts) targets+=(weightmeshd weightmesh) ;;
-      collectives) targets+=(weightmeshd weightmeshctl weightmesh) ;;
+      collectives|lifecycle) targets+=(weightmeshd weightmeshctl weightmesh) ;;
       model_bench) targets+=(weightmeshd weightmeshctl weightmesh letter_trainer) ;;
       *) targets+=(weightmeshd gossip_trainer) ;;
     esac
