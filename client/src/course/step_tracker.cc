@@ -174,6 +174,9 @@ void StepTracker::RememberSync(const weightmesh_event& event, uint64_t plan_from
   last_ = {.kind = event.kind,
            .in_mesh = event.in_mesh != 0,
            .has_taken_over = event.rejoined != 0 && event.round == 0,
+           .was_consensus_without_round = event.kind == WEIGHTMESH_EVENT_AFTER_CONSENSUS &&
+                                          event.in_mesh != 0 && event.rejoined == 0 &&
+                                          event.round == 0,
            .received_step = event.heard_step,
            .rounds_before = is_round ? 0 : std::min(event.rounds_before, kRoundsBeforeMax)};
   last_.round_step = last_.has_taken_over ? event.step : plan_from_step;

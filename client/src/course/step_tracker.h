@@ -57,6 +57,8 @@ class StepTracker {
     bool in_mesh = false;
     // The replica has taken over weights, and has not mixed a round since.
     bool has_taken_over = false;
+    // No other replica has come to it, so the run's rounds go on as if nothing had happened.
+    bool was_consensus_without_round = false;
     uint64_t received_step = 0;  // the highest step among the peers' weights; 0: none came
     uint64_t rounds_before = 0;  // how many rounds the others have before a joiner's first
     // The step of the run's last round. It equals the replica's step, except after a join, or

@@ -324,6 +324,8 @@ void SyncPlanner::PlanStride(const weightmesh_event& event, Decision* decision) 
   if (decision->wants_record) return;
   replicas_ = event.replicas;
   if (settings_.is_auto()) return PlanEmptyRound(event, decision);
+  // A joiner waits for the rounds before its first. Frequent averages must not put those off.
+  if (!has_fragments() && tracker_.last().was_consensus_without_round) return;
   if (tracker_.last().is_round()) MeasureSpeed(event.train_seconds, &pace_);
   // `share` is how many of the local steps this replica has time for.
   const uint64_t share = pace_.Share(tracker_.registers()[MaxRegisters::kPace]);

@@ -268,6 +268,25 @@ TEST_F(CourseTest, NoConsensusIsDueWhileTheReplicaIsAlone) {
   EXPECT_EQ(plan_.consensus_is_due, 1u);
 }
 
+// A joiner's first round lies a few ahead. Until then the only other replica averages alone, which
+// takes no round.
+TEST_F(CourseTest, OnlyAConsensusWithARoundBeginsANewStride) {
+  given_.local_steps = 20;
+  for (const uint64_t round : {0, 1}) {
+    Found();
+    TrainTo(500);
+    const uint64_t rounds_before = rounds_;
+    while (plan_.step < 600) {
+      TrainTo(plan_.step + 5);
+      auto event = WEIGHTMESH_INIT(weightmesh_event);
+      std::copy_n(plan_.marks, WEIGHTMESH_MARKS, event.marks);
+      event.round = round;
+      TellOutcome(WEIGHTMESH_EVENT_AFTER_CONSENSUS, event);
+    }
+    EXPECT_EQ(rounds_ - rounds_before, round == 0 ? 5U : 0U);
+  }
+}
+
 TEST_F(CourseTest, TheSettingsKeepTheirText) {
   given_.local_steps = 30;
   given_.given = WEIGHTMESH_GIVEN_OUTER_RATE;
