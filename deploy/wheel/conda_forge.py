@@ -196,3 +196,4 @@ if __name__ == "__main__":
         asyncio.run(_write_lock(*rest) if first == "--lock" else _install(Path(first), rest))
     except Exception as failure:  # the fetcher's errors have no common base
         sys.exit(f"{type(failure).__name__}: {failure}")
+    os._exit(0)  # the fetcher's threads may crash an interpreter that shuts down in order

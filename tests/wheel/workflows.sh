@@ -9,6 +9,6 @@ if [ ! -e "$prefix/complete" ]; then
   trap 'rm -rf "$venv"' EXIT
   python3 -m venv "$venv"
   "$venv/bin/pip" install --quiet --require-hashes --requirement deploy/wheel/locks/tools.txt
-  "$venv/bin/python" deploy/wheel/conda_forge.py "$prefix" actionlint=1.7 || [ -e "$prefix/complete" ]
+  "$venv/bin/python" deploy/wheel/conda_forge.py "$prefix" actionlint=1.7
 fi
 "$prefix/bin/actionlint" -verbose .github/workflows/*.yml
