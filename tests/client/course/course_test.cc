@@ -275,8 +275,9 @@ TEST_F(CourseTest, OnlyAConsensusWithARoundBeginsANewStride) {
   for (const uint64_t round : {0, 1}) {
     Found();
     TrainTo(500);
+    while (TrainTo(plan_.step + 1) == 0) continue;
     const uint64_t rounds_before = rounds_;
-    while (plan_.step < 600) {
+    for (int averages = 0; averages < 20; ++averages) {
       TrainTo(plan_.step + 5);
       auto event = WEIGHTMESH_INIT(weightmesh_event);
       std::copy_n(plan_.marks, WEIGHTMESH_MARKS, event.marks);
