@@ -112,15 +112,17 @@ def rows(setting: Setting) -> Iterator[Row]:
             backup = job.time_of(1, ".weightmesh-saves-*.backup") - job.time_of(0, "checkpoint.pt")
             status = job.status_seconds()
         with Job(machines, WEIGHTMESH, megabytes) as job:
-            copies = job.start_seconds() - start
-            size = (job.folders[-1] / "checkpoint.pt").stat().st_size
+            job.start_seconds()
+            copied = [(each / "checkpoint.pt").stat() for each in job.folders]
+            # A copy keeps the modification time of its original.
+            copies, size = max(each.st_ctime for each in copied) - job.began, copied[0].st_size
     what, detail = "the time to the first step", f"{start:.1f} s; torchrun: {baseline:.1f} s"
     yield Row(f"{name}-start", what, start / baseline, "less", 1, detail, "torchrun")
     yield Row(f"{name}-status", "weightmesh status", status, "less", None, "", unit="s")
     at_line_rate = 8 * size / (mbit * 1e6)
     for suffix, what, seconds in (
         ("backup", "a checkpoint's copy on a second machine, during the training", backup),
-        ("copies", "what the copies to all other machines add to a restart", copies),
+        ("copies", "from a restart until all machines have the checkpoint", copies),
     ):
         detail = f"{seconds:.1f} s for {size / 1e6:.0f} MB at {mbit} Mbit/s"
         ratio = seconds / at_line_rate

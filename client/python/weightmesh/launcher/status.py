@@ -17,6 +17,7 @@ import os
 import re
 import sys
 import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from collections.abc import Iterator
 
@@ -208,26 +209,29 @@ def _describe_machines(topology: Json, links: Json, run_ids: set[str]) -> Iterat
 
 def _describe(daemon: DaemonClient) -> str:
     """The whole status text of one job."""
-    daemon.progress()  # triggers the refresh
-    time.sleep(_RENEWAL_SECONDS)
-    progress, topology = daemon.progress(), daemon.query("topology")
+    # Each query is a process with a TLS handshake, which takes long on a machine that trains.
+    with ThreadPoolExecutor() as pool:
+        asked = {name: pool.submit(daemon.query, name) for name in ("config", "links")}
+        daemon.progress()  # triggers the refresh
+        time.sleep(_RENEWAL_SECONDS)
+        asked |= {name: pool.submit(daemon.query, name) for name in ("topology", "runs", "stats")}
+        progress = daemon.progress()
+    topology, stats, links = (asked[name].result() for name in ("topology", "stats", "links"))
     # A run with `is_transfer` only carries state to a machine that joins, and is not shown.
     runs = [
         run
-        for run in daemon.query("runs")["runs"]
+        for run in asked["runs"].result()["runs"]
         if not run["founding"]["config"].get("is_transfer") and int(run["live_replicas"])
     ]
     machines = count(sum(node["reachable"] for node in topology["nodes"]), "machine")
     lines = [f"a job of {machines}"]
-    stats = daemon.query("stats")
     for run in runs:
         lines += _describe_run(run, progress.get(run["run_id"]), topology, stats)
     if not runs:
         lines.append("no trainer has connected yet")
-    page = daemon.query("config")["config"].get("http_address", "")
+    page = asked["config"].result()["config"].get("http_address", "")
     if page not in ("", "none"):
         lines.append(f"the page: http://{page}")
-    links = daemon.query("links")
     if links["unused_rdma"]:
         lines.append(links["unused_rdma"])
     rows = list(_describe_machines(topology, links, {run["run_id"] for run in runs}))
