@@ -58,6 +58,8 @@ endfunction()
 # weightmesh_python_tests([<tier> <stem>...]... [NEEDS <need>...] [PYTHON <program>])
 #
 # The file STEM_test.py is the test FOLDER_STEM_test. In the tier QUICK its Python has no package but NumPy.
+# STEM:WORD runs only the file's cases that have WORD in their name, as FOLDER_STEM_sample_test. So CI keeps a sample
+# of a file that takes minutes, and a higher tier names the whole.
 function(weightmesh_python_tests)
   cmake_parse_arguments(PARSE_ARGV 0 arg "" "PYTHON" "${tiers};NEEDS")
   cmake_path(GET CMAKE_CURRENT_SOURCE_DIR FILENAME folder)
@@ -69,13 +71,18 @@ function(weightmesh_python_tests)
     else()
       set(python ${test_python})
     endif()
-    foreach(stem IN LISTS arg_${tier})
+    foreach(entry IN LISTS arg_${tier})
+      string(REPLACE ":" ";-k;" selection ${entry})
+      list(POP_FRONT selection stem)
       weightmesh_find_test(file ${stem}_test.py)
+      if(selection)
+        string(APPEND stem _sample)
+      endif()
       weightmesh_script_test(NAME ${folder}_${stem}_test TIER ${tier} NEEDS ${arg_NEEDS}
         BUILDS weightmeshd weightmeshctl weightmesh letter_trainer weightmesh_demo
         ENVIRONMENT WEIGHTMESH_BUILD=${CMAKE_BINARY_DIR} PYTHON=${python} PYTHONDONTWRITEBYTECODE=1
                     PYTHONPATH=${CMAKE_SOURCE_DIR}/tests/testing:${CMAKE_CURRENT_SOURCE_DIR}
-        COMMAND ${python} -m unittest --verbose ${file})
+        COMMAND ${python} -m unittest --verbose ${selection} ${file})
       set_tests_properties(${folder}_${stem}_test PROPERTIES FAIL_REGULAR_EXPRESSION "Ran 0 tests")
     endforeach()
   endforeach()

@@ -16,19 +16,25 @@ weightmesh_python_tests(
   LONG chaos ddp_faults examples launcher_findings launcher_torchrun tutorial undoing
   ALL chaos_accuracy libtorch
   NEEDS module:numpy module:torch)
-weightmesh_python_tests(CI check ddp_commands ddp_differential ddp_lost_machine ddp_master_copies ddp_privacy
-     ddp_reads ddp_undone_syncs
-  LONG ddp_unusual ALL ddp_differential_sweep NEEDS module:numpy module:torch)
+weightmesh_python_tests(
+  CI check:a_healthy_machine ddp_commands:Flags:Differences ddp_lost_machine ddp_master_copies
+     ddp_privacy:only_on_loopback:modes_with_its_copy ddp_reads:exports_masks ddp_undone_syncs
+  LONG check ddp_commands ddp_differential ddp_privacy ddp_reads ddp_unusual
+  ALL ddp_differential_sweep
+  NEEDS module:numpy module:torch)
 weightmesh_python_tests(LONG notebook NEEDS module:numpy module:ipykernel)
 weightmesh_python_tests(CI bucket NEEDS module:numpy module:s3fs module:moto)
 # FSDP2
-weightmesh_python_tests(CI brief checkpoint_shards ddp_sharded shards LONG ddp_sharded_faults global_ranks
+weightmesh_python_tests(CI brief checkpoint_shards ddp_sharded:all_layouts shards:like_whole_models
+  LONG ddp_sharded ddp_sharded_faults global_ranks shards
   NEEDS module:torch module:torch.distributed.fsdp._fully_shard)
 weightmesh_python_tests(LONG integrations_lightning NEEDS module:lightning)
-weightmesh_python_tests(CI ddp_fleet LONG ddp_dealing ALL ddp_dealing_sweep
+weightmesh_python_tests(CI ddp_fleet:outlives_the_disk LONG ddp_dealing ddp_fleet ALL ddp_dealing_sweep
   NEEDS module:lightning module:transformers module:accelerate)
 weightmesh_python_tests(LONG ddp_dealing_trl ddp_trl NEEDS module:trl module:datasets)
-weightmesh_python_tests(CI ddp_transformers integrations_transformers mapped_weights
+weightmesh_python_tests(
+  CI ddp_transformers integrations_transformers:a_join_and_a_resume mapped_weights
+  LONG integrations_transformers
   NEEDS module:torch module:transformers module:accelerate)
 weightmesh_python_tests(ALL regime_models NEEDS module:torch module:transformers)
 weightmesh_python_tests(ALL ddp_frameworks NEEDS module:lightning module:transformers module:accelerate)
@@ -54,8 +60,9 @@ if(WEIGHTMESH_TEST_ON_GPU OR has_cuda_13)
   set(common ${options} COMMAND ${python} -B)
   foreach(stem devices devices_ranks)
     weightmesh_find_test(file ${stem}_test.py)
-    weightmesh_script_test(NAME python_${stem}_test TIER CI NEEDS ${${stem}_needs} ${common} ${file} --verbose)
+    weightmesh_script_test(NAME python_${stem}_test TIER LONG NEEDS ${${stem}_needs} ${common} ${file} --verbose)
   endforeach()
+  weightmesh_script_test(NAME python_devices_sample_test TIER CI ${common} model/devices_test.py --verbose Costs Kernels)
   set(stem ddp_nccl)
   set(nccl ${options} COMMAND ${nccl_python} -B ddp/${stem}_test.py --verbose)
   weightmesh_script_test(NAME python_${stem}_test TIER CI ${nccl} TwoRanks)
