@@ -359,7 +359,7 @@ unthreaded_tests+='|client_(calls_staged|course_simulation|same_data_watch|share
 seeded_tests='^(sim_(calls|collective|global|global_books|global_join|mail|swarm)|python_(ddp_differential|ddp_differential_sweep|launcher_supervisor)|client_handle|control_(bad_input|event_log))_test$'
 
 # Most tests wait for timers and sockets. So the linters begin beside them, and get only the processor time that they
-# leave idle. The step lint does the rest, and reports what fails.
+# leave idle. Only if they fail does the step lint run them again, to report why.
 work_ahead() {
   [ "${chosen[*]}" = "${gate[*]}" ] || return 0
   # Linux may share the processor between sessions first. Then only the session's own priority counts.
@@ -370,19 +370,20 @@ work_ahead() {
   trap '[ -z "$ahead" ] || kill -- "-$ahead" 2>/dev/null' EXIT
 }
 
-finish_work_ahead() {
-  wait "$ahead"
+run_linters() {
+  local status=1
+  [ -z "$ahead" ] || { wait "$ahead"; status=$?; }
   ahead=
+  [ "$status" -eq 0 ] || "$environment/bin/python" -B tests/gate/lint.py --jobs "$jobs"
 }
 
 ahead=
 for name in "${chosen[@]}"; do
   case "$name" in
     lint)
-      [ -z "$ahead" ] || timed "linters, the rest" finish_work_ahead
       check "clang-format" check_format
       check "tests: the linter" /usr/bin/python3 -B tests/gate/clang_tidy_test.py
-      check "ruff, mypy, clang-tidy" "$environment/bin/python" -B tests/gate/lint.py --jobs "$jobs" ;;
+      check "ruff, mypy, clang-tidy" run_linters ;;
     manifests) check "Kubernetes manifests" tests/kubernetes/check.sh ;;
     release)
       step "build: release" build_tests release "${up_to_ci[@]}" && work_ahead && run_tests release "${up_to_ci[@]}" ;;

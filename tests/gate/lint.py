@@ -11,6 +11,7 @@ import shutil
 import subprocess
 import sys
 import sysconfig
+from collections import defaultdict
 from pathlib import Path
 
 import clang_tidy
@@ -52,8 +53,11 @@ def check_types(files: list[Path], unlinted: set[Path]) -> bool:
     options += [f"--untyped-calls-exclude={name}" for name in (*untyped, *PARTLY_TYPED_LIBRARIES)]
     passed = True
     # Scripts in different folders may have the same name, which one run of mypy refuses.
-    for folder in sorted({file.parent for file in files}):
-        passed &= run_module("mypy", *options, *(file for file in files if file.parent == folder))
+    groups = defaultdict(list)
+    for file in files:
+        groups[PACKAGE if PACKAGE in file.parents else file.parent].append(file)
+    for group in groups.values():
+        passed &= run_module("mypy", *options, *group)
     return passed
 
 
