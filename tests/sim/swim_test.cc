@@ -109,7 +109,8 @@ TEST(SwimSim, DeathIsKnownInTimeAmongMany) {
 
 TEST(SwimSim, ASettledMeshFindsADeathAsSoonWithFewerProbes) {
   const SwimWorldOptions settled = {.nodes = 16, .seed = Seed()};
-  const SwimWorldOptions random = {.nodes = 16, .seed = Seed(), .is_mixed = true};
+  SwimWorldOptions random = settled;
+  random.swim.settled_nodes_min = random.nodes + 1;
   const std::vector<double> ours = Detect(settled, 200, absl::Seconds(15)).seconds;
   const std::vector<double> theirs = Detect(random, 200, absl::Seconds(15)).seconds;
   EXPECT_NEAR(Quantile(ours, 0.5), Quantile(theirs, 0.5), 0.05);

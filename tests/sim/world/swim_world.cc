@@ -36,8 +36,7 @@ SwimWorld::SwimWorld(SwimWorldOptions options) : options_(options), rng_(options
 NodeInfo SwimWorld::InfoOf(size_t node) const {
   return NodeInfo{NodeId{kIdHigh, node + 1},
                   Mix64(options_.seed ^ (node << 20)) + nodes_[node].starts,
-                  absl::StrCat("10.0.", node / 250, ".", node % 250, ":7070"),
-                  options_.is_mixed && node == 0 ? "0.0.9" : "0.1.0"};
+                  absl::StrCat("10.0.", node / 250, ".", node % 250, ":7070"), "0.1.0"};
 }
 
 // Tells each node of all others at the start, so that no node has news.

@@ -28,8 +28,6 @@ struct SwimWorldOptions {
   double loss = 0;
   // true: all nodes know each other from the start. false: each joins by node 0.
   bool acquainted = true;
-  // Node 0 is of another release, so the mesh never settles.
-  bool is_mixed = false;
 };
 
 // A report of one node that another one joined, died or left.

@@ -35,6 +35,8 @@ struct SwimOptions {
   bool buddy = true;
   // After a node stood still itself, it suspects nobody for the silence of that time.
   bool stall_awareness = true;
+  // Only so many nodes probe in a ring (swim.h). Among fewer, random probes are nearly as even.
+  size_t settled_nodes_min = 8;
 
   // --- dissemination ---
   // While there is news, each interval it goes to so many random nodes, besides the probed ones.

@@ -10,8 +10,6 @@ namespace {
 // Both in probe intervals.
 constexpr int kSettlesAfter = 25;
 constexpr double kSettledInterval = 1.5;
-// Among fewer nodes, random probes are nearly as even.
-constexpr size_t kSettledNodesMin = 8;
 
 }  // namespace
 
@@ -37,7 +35,7 @@ void Swim::JudgeSettled(absl::Time now) {
   }
   if (now < settles_at_) return;
   settles_at_ = absl::InfiniteFuture();
-  is_settled_ = living() >= kSettledNodesMin;
+  is_settled_ = living() >= options_.settled_nodes_min;
 }
 
 const Member& Swim::SuccessorOf(NodeId node) const {
