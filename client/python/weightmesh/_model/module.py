@@ -35,7 +35,7 @@ _log = logging.getLogger("weightmesh")
 _STATISTICS = ("running_mean", "running_var")
 _MOMENTS = "the buffer of share_moments"
 _GPU_COPIES_MAX = 2**21  # elements; with their scratch space they take about 50 MB
-# Each step reads several attributes of each tensor. So many stay in the processor's cache meanwhile.
+# Each step reads several attributes of every tensor, in batches that fit the processor's cache.
 _BATCH_TENSORS = 512
 _NEW_MESH = "make a new Mesh, with another run_id"
 _is_trained = operator.attrgetter("requires_grad")

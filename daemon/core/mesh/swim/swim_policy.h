@@ -35,7 +35,7 @@ struct SwimOptions {
   bool buddy = true;
   // After a node stood still itself, it suspects nobody for the silence of that time.
   bool stall_awareness = true;
-  // Only so many nodes probe in a ring (swim.h). Among fewer, random probes are nearly as even.
+  // A mesh of at least this size probes in a ring (swim.h). Below it, random probes do as well.
   size_t settled_nodes_min = 8;
 
   // --- dissemination ---

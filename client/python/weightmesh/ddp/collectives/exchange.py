@@ -14,7 +14,6 @@ machine use pieces, too.
 
 from __future__ import annotations
 
-import contextlib
 import mmap
 import os
 import struct
@@ -46,10 +45,7 @@ def _allocate(size: int) -> bytearray | memoryview:
     """A large buffer gets its pages as the data arrives, so the link need not wait for them."""
     if size <= SMALL_BYTES_MAX:
         return bytearray(size)
-    memory = mmap.mmap(-1, size, mmap.MAP_PRIVATE)
-    with contextlib.suppress(OSError):  # the kernel may have no huge pages
-        memory.madvise(mmap.MADV_HUGEPAGE)
-    return memoryview(memory)
+    return memoryview(mmap.mmap(-1, size, mmap.MAP_PRIVATE))
 
 
 def _copy_overlap(
