@@ -5,7 +5,9 @@ import types
 import numpy
 import torch
 from meshes import MeshTest
+from torch.distributed.optim import ZeroRedundancyOptimizer
 
+from weightmesh._model.optimizers.directions import adam_state
 from weightmesh._model.optimizers.moments import Moments
 
 PLAIN = {"local_steps": "auto", "start_step": 0, "outer_rate": 1, "outer_momentum": 0}
@@ -65,6 +67,21 @@ class Runs(MeshTest):
         for model, steps in ({"w": numpy.ones(4, "f")}, "auto"), (layers(1), 30):
             with self.assertRaisesRegex(ValueError, "share_moments needs"):
                 self.mesh(model, "r", local_steps=steps, share_moments=True)
+
+
+class ResumedZero(MeshTest):
+    """After a load, ZeRO's own state has None for other ranks' shards, and copies for this one."""
+
+    def test_the_moments_are_those_of_the_optimizer_that_steps(self):
+        own, foreign = torch.zeros(3), torch.zeros(2)
+        inner, outer = torch.optim.Adam([own]), object.__new__(ZeroRedundancyOptimizer)
+        inner.state[own]["exp_avg_sq"] = torch.ones(3)
+        outer.state = {own: {"exp_avg_sq": torch.zeros(3)}, foreign: None}
+        outer.param_groups = inner.param_groups
+        for order in [inner, outer], [outer, inner]:
+            optimizers = types.SimpleNamespace(alive=order.copy)
+            self.assertIs(adam_state(optimizers, own).entries, inner.state[own])
+            self.assertIsNone(adam_state(optimizers, foreign))
 
 
 def share(*states):

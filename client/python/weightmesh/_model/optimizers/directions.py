@@ -15,6 +15,7 @@ import torch
 
 from ..._values.values import local_part
 from .optimizers import Optimizers
+from .states import states_of
 
 SAMPLES = 64  # half from the model's first matrix, and half from its last
 # Data differs above this multiple of the noise. Rarely used weights reach twice the noise, and two
@@ -34,7 +35,7 @@ class AdamState(NamedTuple):
 def adam_state(optimizers: Optimizers, parameter: torch.Tensor) -> AdamState | None:
     """The state in the newest optimizer that has second moments for the parameter."""
     for optimizer in reversed(optimizers.alive()):
-        entries = optimizer.state.get(parameter, {})
+        entries = states_of(optimizer).get(parameter, {})
         if (moment := _plain(entries.get("exp_avg_sq"), parameter)) is not None:
             betas = optimizer.param_groups[0].get("betas")
             return AdamState(moment, entries, betas and (float(betas[0]), float(betas[1])))

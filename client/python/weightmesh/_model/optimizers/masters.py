@@ -13,6 +13,8 @@ from collections.abc import Hashable
 
 import torch
 
+from .states import states_of
+
 _SAMPLES = 4096  # elements per parameter, which is plenty to measure the share below
 # While updates are tiny, even a copy of the initial weights rounds to its parameter. So the proof
 # needs this share of the parameter's elements to have changed.
@@ -55,7 +57,7 @@ def _master(
     optimizer: torch.optim.Optimizer | None, parameter: torch.Tensor, name: Hashable
 ) -> torch.Tensor | None:
     """That state entry, if its dtype and shape are those of a master for this parameter."""
-    value = getattr(optimizer, "state", {}).get(parameter, {}).get(name)
+    value = states_of(optimizer).get(parameter, {}).get(name)
     is_wider = type(value) is torch.Tensor and value.dtype == torch.float32
     is_half = parameter.dtype in (torch.bfloat16, torch.float16)
     return value if is_wider and is_half and value.shape == parameter.shape else None

@@ -33,6 +33,7 @@ from ..._values.values import local_part
 from . import step_calls
 from .masters import MasterSearch
 from .shadows import Shadows
+from .states import states_of
 from .tracked_optimizer import TrackedOptimizer
 
 _log = logging.getLogger("weightmesh")
@@ -140,7 +141,7 @@ class Optimizers:
 
     def stepped(self) -> set[int]:
         """The ids of the parameters for which an optimizer has state."""
-        return {id(key) for each in self._present() for key, state in _state(each).items() if state}
+        return {id(key) for each in self._present() for key, x in states_of(each).items() if x}
 
     def rate(self) -> float:
         """The highest rate of any first group; 0 if unknown, or if reading it would sync a GPU."""
@@ -152,7 +153,7 @@ class Optimizers:
     def heal(self) -> None:
         """Repairs the state after NaN weights were replaced, so that it cannot spoil them again."""
         for optimizer in _alive(self.tracked):
-            for parameter, state in _state(optimizer).items():
+            for parameter, state in states_of(optimizer).items():
                 for name, value in state.items():
                     if not _is_like(value, parameter):
                         continue
@@ -186,7 +187,7 @@ class Optimizers:
         `state`.
         """
         for optimizer in optimizers:
-            trained = [value for value in _state(optimizer) if isinstance(value, torch.Tensor)]
+            trained = [value for value in states_of(optimizer) if isinstance(value, torch.Tensor)]
             if not trained:
                 continue
             parameter = max(trained, key=torch.numel)
@@ -278,7 +279,7 @@ class Optimizers:
 
 def highest_step(optimizers: Iterable[torch.optim.Optimizer]) -> int:
     """The highest step count in the optimizers' state, or 0."""
-    places = [x for each in optimizers for x in (*_state(each).values(), *each.param_groups)]
+    places = [x for each in optimizers for x in (*states_of(each).values(), *each.param_groups)]
     return max((_count(x.get("step")) for x in places if isinstance(x, dict)), default=0)
 
 
@@ -288,11 +289,6 @@ def _alive(tracked: Iterable[TrackedOptimizer]) -> list[torch.optim.Optimizer]:
 
 def _parameters(optimizer: torch.optim.Optimizer) -> Iterable[torch.Tensor]:
     return (value for group in vars(optimizer).get("param_groups", ()) for value in group["params"])
-
-
-def _state(optimizer: torch.optim.Optimizer) -> dict[torch.Tensor, Any]:
-    """`optimizer.state`, without the None that ZeroRedundancyOptimizer has for other ranks."""
-    return {key: x for key, x in getattr(optimizer, "state", {}).items() if x is not None}
 
 
 def _count(value: object) -> int:

@@ -24,6 +24,7 @@ import torch
 from ..._base.types import StateKey, Stateful
 from ..._values.encoding import is_plain_tensor
 from ..._values.values import local_part
+from .states import states_of
 
 _SAMPLES = 1024  # elements per tensor; the cosine of unrelated samples is then about 0.03
 # A copy points roughly the same way as its parameter, and has a similar norm. A moment does
@@ -65,7 +66,7 @@ class Shadows(dict[str, Shadow]):
         self._module, self._parts = module, parts
         self._states = {name: x.state_dict() for name, x in parts.items()}
         for k, optimizer in enumerate(optimizers):  # not its state_dict, which may be a collective
-            state = getattr(optimizer, "state", {})
+            state = states_of(optimizer)
             if not all(map(_has_no_copies, state.values())):
                 states = [state.get(each) for each in module.parameters()]
                 self._states[f".optimizer {k}"] = {"param_groups": (), "state": states}

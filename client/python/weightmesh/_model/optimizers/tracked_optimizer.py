@@ -20,6 +20,7 @@ from typing import Any
 import torch
 
 from ..._values.values import local_part
+from .states import states_of
 
 _WATCHED_MAX = 4  # parameters sampled per group, besides its last, to keep each step cheap
 # The classes that shrink the weights by exactly lr * weight_decay. Others with similar names, such
@@ -142,7 +143,7 @@ class TrackedOptimizer:
 
     def _states(self, options: _Options) -> list[Any]:
         """The optimizer's state for each sampled parameter."""
-        states = map(getattr(self.optimizer(), "state", {}).get, _watched(options))
+        states = map(states_of(self.optimizer()).get, _watched(options))
         return [each for each in states if isinstance(each, dict)]
 
     def _counters(self, options: _Options) -> int:
