@@ -51,8 +51,9 @@ if(NOT WEIGHTMESH_SANITIZER)
   set(without_sanitizer CI chaos surroundings trainer_surroundings ALL leak_chaos)
 endif()
 weightmesh_tests(process_more
-  CI alone bad_start draining fail_over fault_config held_up http letter membership outcome poison
+  CI alone bad_start draining fail_over fault_config held_up http membership outcome poison
      resources standstill steps torn trace watch
+  LONG letter
   ALL leak_peers leak_trainers scribble
   ${without_sanitizer}
   LIBRARIES weightmesh_process_testing weightmesh_fault_config weightmesh_control weightmesh_transport_ucx

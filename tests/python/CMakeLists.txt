@@ -10,10 +10,10 @@ weightmesh_python_tests(
   ALL grpc_clients huge_state shares sites_timing
   NEEDS module:numpy)
 weightmesh_python_tests(
-  CI checkpoint_module ddp_edits ddp_scripts edits encoding getting_started global_step global_torch group saver_torch
+  CI checkpoint_module ddp_edits ddp_scripts edits encoding global_step global_torch group saver_torch
      loops many_tensors master_weights module moments order outer_step_torch output_moments outside overwriting pitfalls readme regime replaced_weights resume_model resume_state
      several_models shadows sickness slowness streaming_torch training updates whole_state
-  LONG chaos ddp_faults examples launcher_findings launcher_torchrun tutorial undoing
+  LONG chaos ddp_faults examples getting_started launcher_findings launcher_torchrun tutorial undoing
   ALL chaos_accuracy libtorch
   NEEDS module:numpy module:torch)
 weightmesh_python_tests(
@@ -25,7 +25,7 @@ weightmesh_python_tests(
 weightmesh_python_tests(LONG notebook NEEDS module:numpy module:ipykernel)
 weightmesh_python_tests(CI bucket NEEDS module:numpy module:s3fs module:moto)
 # FSDP2
-weightmesh_python_tests(CI brief checkpoint_shards ddp_sharded:all_layouts shards:like_whole_models
+weightmesh_python_tests(CI brief checkpoint_shards shards:like_whole_models
   LONG ddp_sharded ddp_sharded_faults global_ranks shards
   NEEDS module:torch module:torch.distributed.fsdp._fully_shard)
 weightmesh_python_tests(LONG integrations_lightning NEEDS module:lightning)
@@ -33,8 +33,8 @@ weightmesh_python_tests(CI ddp_fleet:outlives_the_disk LONG ddp_dealing ddp_flee
   NEEDS module:lightning module:transformers module:accelerate)
 weightmesh_python_tests(LONG ddp_dealing_trl ddp_trl NEEDS module:trl module:datasets)
 weightmesh_python_tests(
-  CI ddp_transformers integrations_transformers:a_join_and_a_resume mapped_weights
-  LONG integrations_transformers
+  CI ddp_transformers:each_token integrations_transformers:a_join_and_a_resume mapped_weights
+  LONG ddp_transformers integrations_transformers
   NEEDS module:torch module:transformers module:accelerate)
 weightmesh_python_tests(ALL regime_models NEEDS module:torch module:transformers)
 weightmesh_python_tests(ALL ddp_frameworks NEEDS module:lightning module:transformers module:accelerate)
@@ -74,14 +74,13 @@ if(WEIGHTMESH_TEST_ON_GPU OR has_cuda_13)
   weightmesh_script_test(NAME python_${stem}_test TIER LONG ${options} COMMAND ${nccl_python} -B examples/${stem}_test.py --verbose)
   if(ucx_with_cuda AND NOT WEIGHTMESH_TEST_ON_GPU)
     set(stem check_gpu)
-    set(check ${options} COMMAND env LD_LIBRARY_PATH=${ucx_with_cuda} ${nccl_python} -B check/${stem}_test.py --verbose)
-    weightmesh_script_test(NAME python_${stem}_test TIER CI ${check} Healthy)
-    weightmesh_script_test(NAME python_${stem}_long_test TIER LONG ${check} Broken BrokenKernels)
+    weightmesh_script_test(NAME python_${stem}_test TIER LONG ${options}
+      COMMAND env LD_LIBRARY_PATH=${ucx_with_cuda} ${nccl_python} -B check/${stem}_test.py --verbose)
   endif()
   weightmesh_script_test(NAME bench_host_copies_smoke TIER ALL ${common}
     ${CMAKE_SOURCE_DIR}/tests/bench/pytorch/host_copies.py --smoke)
   if(NOT WEIGHTMESH_TEST_ON_GPU)
-    weightmesh_script_test(NAME bench_gpu_counts TIER CI ${common}
+    weightmesh_script_test(NAME bench_gpu_counts TIER LONG ${common}
       ${CMAKE_SOURCE_DIR}/tests/bench/pytorch/gpu_counts.py --width 64 --check)
   endif()
 elseif(WEIGHTMESH_GPU_DOUBLE)

@@ -1,8 +1,7 @@
 """Tests transformers' Trainer under `weightmesh run --ddp`: its token counts, and a rejoin.
 
 For the latter, rank 0 is killed and started again. After its return, no sample may be used twice in
-an epoch, and it must write the last checkpoint. ddp_frameworks_test.py has the related tests that
-do not run in CI.
+an epoch, and it must write the last checkpoint. ddp_frameworks_test.py has the related tests.
 """
 
 import unittest
