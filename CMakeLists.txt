@@ -102,11 +102,13 @@ elseif(NOT WEIGHTMESH_SANITIZER STREQUAL "")
                       "give address, thread, fuzzer, or nothing")
 endif()
 
-# Use the faster linker mold if it is installed.
-find_program(WEIGHTMESH_MOLD mold)
-mark_as_advanced(WEIGHTMESH_MOLD)
-if(WEIGHTMESH_QUICK_BUILD AND WEIGHTMESH_MOLD)
-  set(CMAKE_LINKER_TYPE MOLD)
+# Use the faster linker mold if it works. The one of Debian 13 cannot read the linker scripts of GCC 16.
+if(WEIGHTMESH_QUICK_BUILD)
+  include(CheckLinkerFlag)
+  check_linker_flag(C -fuse-ld=mold WEIGHTMESH_MOLD)
+  if(WEIGHTMESH_MOLD)
+    set(CMAKE_LINKER_TYPE MOLD)
+  endif()
 endif()
 
 # Use ccache if it is installed. These settings make it work with precompiled headers and across build folders.
