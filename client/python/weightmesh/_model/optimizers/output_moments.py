@@ -75,9 +75,10 @@ _owners: weakref.WeakValueDictionary[int, OutputMoments] = weakref.WeakValueDict
 
 @functools.cache
 def _wrap_adam() -> None:
-    """Runs once. AdamW calls the same function."""
-    module: Any = importlib.import_module("torch.optim.adam")
-    module.adam = _with_output_layers_apart(module.adam)
+    """Runs once. In PyTorch 2.6, AdamW has a function of its own; later it calls that of Adam."""
+    for name in "adam", "adamw":
+        module = importlib.import_module(f"torch.optim.{name}")
+        setattr(module, name, _with_output_layers_apart(getattr(module, name)))
 
 
 def _with_output_layers_apart(adam: Callable[..., None]) -> Callable[..., None]:
