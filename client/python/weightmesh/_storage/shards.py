@@ -17,6 +17,7 @@ adds and checks the metadata that a plain state_dict lacks.
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import functools
 import json
 import os
@@ -31,7 +32,7 @@ from torch.distributed import tensor as dtensor
 from torch.distributed.checkpoint.api import CheckpointException
 from torch.distributed.checkpoint.default_planner import DefaultSavePlanner
 from torch.distributed.checkpoint.filesystem import FileSystemReader, FileSystemWriter
-from torch.distributed.checkpoint.metadata import Metadata, TensorStorageMetadata
+from torch.distributed.checkpoint.metadata import Metadata, TensorProperties, TensorStorageMetadata
 from torch.distributed.checkpoint.state_dict_loader import load
 from torch.distributed.checkpoint.state_dict_saver import save
 
@@ -250,6 +251,13 @@ class _DataReader(FileSystemReader):
         return metadata
 
 
+class _KnownProperties(TensorProperties):
+    """Skips the fields that a newer PyTorch has appended, which this one would fail on."""
+
+    def __setstate__(self, state: tuple[object, ...]) -> None:
+        super().__setstate__(state[: len(dataclasses.fields(self))])  # type: ignore[no-untyped-call]
+
+
 class _MetadataUnpickler(pickle.Unpickler):
     """Imports only the records that describe a folder's tensors."""
 
@@ -257,7 +265,7 @@ class _MetadataUnpickler(pickle.Unpickler):
         if module == Metadata.__module__ and "." not in name:
             found = super().find_class(module, name)
             if isinstance(found, type) and found.__module__ == module:
-                return found
+                return _KnownProperties if found is TensorProperties else found
         elif module == "torch" and name != "Size":
             return torch_dtype(name)
         elif (module, name) == ("builtins", "getattr"):  # some releases of Python store enums so
