@@ -50,4 +50,5 @@ def _serve(torch: ModuleType, port: int) -> object:
         wait_for_workers=False,
         multi_tenant=True,
         master_listen_fd=listener.detach(),
+        use_libuv=torch.__version__ >= (2, 8),  # before that, libuv's server cannot take a socket
     )
