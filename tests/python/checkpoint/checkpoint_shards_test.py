@@ -28,7 +28,7 @@ from checkpoint.checkpoint_samples import (
     state_without_torch,
     values,
 )
-from ranks.groups import GroupsTest
+from ranks.groups import GroupsTest, runs_fsdp2
 
 from weightmesh._storage import shards as _checkpoint_shards
 from weightmesh._storage.format import read_checkpoint, write_checkpoint
@@ -106,6 +106,7 @@ class Shards(GroupsTest):
 
         self.assertEqual(self.run_groups(work, groups=1), [[{"warm_up": 1000}] * 2])
 
+    @unittest.skipIf(torch.__version__ < (2, 7), "this PyTorch refuses such groups")
     def test_each_replica_of_one_world_saves_and_resumes_or_names_the_release_that_can(self):
         def work(group, rank):
             devices = init_device_mesh("cpu", (2, 2), mesh_dim_names=("replica", "shard"))["shard"]
@@ -123,6 +124,7 @@ class Shards(GroupsTest):
 
         self.assertEqual(self.run_groups(work, groups=1, workers=4), [[{0}, {0}, {1}, {1}]])
 
+    @runs_fsdp2
     def test_a_fresh_optimizer_trains_on_like_the_saved_one(self):
         def learn(model, optimizer):
             optimizer.zero_grad()

@@ -24,7 +24,7 @@ RESCUED = "weightmesh-model.pt"
 # What a healthy job prints. On busy cores, ranks may wait for each other.
 NEWS = re.compile(
     r"^\s*$|starts when it has|shows the mesh|to ask the daemon|training (begins|goes on)|Gloo\]"
-    r"|% of the time|waits (for|until)|Profiler record function|^weightmesh: summary: "
+    r"|% of the time|waits (for|until)|Profiler (record )?function|^weightmesh: summary: "
 )
 
 

@@ -19,6 +19,7 @@ import json
 import os
 import sys
 import time
+import warnings
 from unittest import mock
 
 import torch
@@ -309,7 +310,7 @@ def uneven():
     All ranks must still agree on the step and the round after the pause, and end with one model.
     """
     learner = Learner()
-    with learner.model.join():
+    with warnings.catch_warnings(), learner.model.join():  # join() turns all warnings on
         learner.train(10)
         time.sleep(0 if RANK else 7)
         learner.train(20)

@@ -3,6 +3,7 @@ import contextlib
 import multiprocessing
 import os
 import traceback
+import unittest
 from unittest import mock
 
 import torch
@@ -14,6 +15,10 @@ with contextlib.suppress(ImportError):
     import torch._dynamo  # an optimizer needs it, and it takes seconds: so do it before the forks
 
 os.environ["GLOO_SOCKET_IFNAME"] = "lo"
+
+runs_fsdp2 = unittest.skipUnless(
+    hasattr(torch.cpu.Stream, "record_event"), "this PyTorch cannot run FSDP2 on a CPU"
+)
 
 
 def steps_with_messages(mesh, steps):

@@ -8,7 +8,7 @@ import torch.distributed as dist
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 
-from ranks.groups import GroupsTest, steps_with_messages
+from ranks.groups import GroupsTest, runs_fsdp2, steps_with_messages
 from training.streaming_torch_test import STREAMS, train, whole
 from training.streaming_torch_test import network as deep_network
 
@@ -28,6 +28,7 @@ def shard(model):
     return fully_shard(model, mesh=init_device_mesh("cpu", (dist.get_world_size(),)))
 
 
+@runs_fsdp2
 class Shards(GroupsTest):
     def assert_trains_like_whole_models(self, **options):
         def work(group, rank):

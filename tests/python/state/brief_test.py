@@ -21,7 +21,7 @@ from unittest import mock
 import torch
 
 from meshes import SECONDS_MAX
-from ranks.groups import GroupsTest
+from ranks.groups import GroupsTest, runs_fsdp2
 from ranks.shards_test import shard
 
 from weightmesh._native.transfer import Parts, Transfer
@@ -175,6 +175,7 @@ class Joins(GroupsTest):
     def test_all_ranks_of_a_group_get_brief_state(self) -> None:
         self.assert_joins(lambda model: model, is_brief=True, workers=2)
 
+    @runs_fsdp2
     def test_each_shard_gets_its_own(self) -> None:
         self.assert_joins(shard, is_brief=True, workers=2)
 
