@@ -193,7 +193,7 @@ void ExactAgreement::EndWithoutMean(ConsensusState state) {
 void ExactAgreement::PlanTree(ConsensusDecision decision, absl::Span<const uint32_t> numbers) {
   // A replica that is alone agrees by gossip at once. That would wait for one that is about to
   // join.
-  const auto is_present = [this](const auto& each) { return IsPresent(each.second); };
+  const auto is_present = [](const auto& each) { return IsPresent(each.second); };
   if (numbers.size() == 1 && std::ranges::count_if(run_->members(), is_present) == 1)
     return Withdraw("");  // an empty reason is not logged
   if (decision.members.size() == 1) {
