@@ -63,7 +63,8 @@ weightmesh_tests(gpu_kernels_staged OBJECTS_OF gpu_kernels LIBRARIES weightmesh_
 weightmesh_tests(gpu_double CI double rules SOURCES fibers.cc LIBRARIES weightmesh_cuda_driver GPU_DOUBLE)
 
 # The tests of the kernels again, on nvcc's PTX. Before 80 a warp adds by other instructions.
-if(NOT WEIGHTMESH_SANITIZER AND NOT WEIGHTMESH_TEST_ON_GPU)
+# They are about nvcc, not the host's compiler. clang is slow to compile the translated PTX, and its result crashes.
+if(NOT WEIGHTMESH_SANITIZER AND NOT WEIGHTMESH_TEST_ON_GPU AND CMAKE_CXX_COMPILER_ID STREQUAL "GNU")
   string(JOIN , nvcc ${WEIGHTMESH_NVCC} ${WEIGHTMESH_NVCC_FLAGS})
   foreach(architecture 75 90)
     weightmesh_script_test(NAME gpu_double_ptx_${architecture}_test TIER ALL
