@@ -162,6 +162,16 @@ class Shards(GroupsTest):
 
         self.run_groups(work, groups=1, workers=3)
 
+    def test_shards_open_although_a_newer_pytorch_has_described_them_further(self):
+        def work(group, rank):
+            properties = dcp.metadata.TensorProperties
+            known = properties.__getstate__
+            with mock.patch.object(properties, "__getstate__", lambda x: (*known(x), "new")):
+                self.write(3)
+            self.assert_holds(3)
+
+        self.run_groups(work, groups=1)
+
     def test_two_replicas_write_and_read_one_path(self):
         def work(group, rank):
             for step in range(group, 6, 2):

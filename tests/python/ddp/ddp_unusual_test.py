@@ -14,7 +14,6 @@ from unittest import mock
 
 import torch
 from ddp.ddp_jobs import PLAIN, RESCUED, DdpTest
-from ddp.differential.installed import HAS_DISTRIBUTED_CHECKPOINT
 
 from weightmesh.ddp.averaging import backups
 from weightmesh.ddp.files import rescue_file
@@ -29,9 +28,7 @@ class Unusual(DdpTest):
         names += "keeps_tensors_of_its_own", "writes_one_file_everywhere"
         names += "swaps_float64_everywhere", "restores_a_part_of_an_old_backup"
         names += "edits_an_old_backup", "swaps_everywhere_after_weight_noise"
-        names.append("evaluates_alone_with_weight_noise_and_a_clamp")
-        if HAS_DISTRIBUTED_CHECKPOINT:
-            names.append("saves_each_ranks_position")
+        names += "evaluates_alone_with_weight_noise_and_a_clamp", "saves_each_ranks_position"
         # Keeps only the first entry of PYTHONPATH, the folder that installs the hooks.
         only_hooks = "sh", "-c", 'PYTHONPATH=${PYTHONPATH%%:*} exec "$@"', "-"
         self.assert_healthy(self.ddp("--local=3", *only_hooks, sys.executable, UNUSUAL, *names))

@@ -283,9 +283,13 @@ def compiled():
         graphs.append(graph)
         return graph.forward
 
+    class Own(nn.Sequential):  # under DDP, PyTorch 2.6 compiles none of its own modules
+        def forward(self, x):
+            return self[0](x)
+
     for wrap in (
         lambda net: DistributedDataParallel(torch.compile(net, backend=backend, fullgraph=True)),
-        lambda net: torch.compile(DistributedDataParallel(net), backend=backend),
+        lambda net: torch.compile(DistributedDataParallel(Own(net)), backend=backend),
     ):
         torch.compiler.reset()
         learner = Learner(wrap)

@@ -4,13 +4,17 @@ The scripts are in sharded_scripts.py. Each rank records *notes*, such as its mo
 (digest) and loss, which the assertions here compare. A *layout* is a way to shard the model.
 """
 
+import unittest
+
 from ddp.ddp_jobs import PLAIN, DdpTest
+from ddp.differential.installed import HAS_FSDP2
 
 SHARDED = PLAIN.with_name("sharded_scripts.py")
 LOSS_MAX = 0.2  # A model that lacks one machine's training has a loss of about 1.
 _LAYOUTS = "FSDP2", "HSDP", "local copies", "replicate", "FSDP2 and TP", "HSDP and TP"
 
 
+@unittest.skipUnless(HAS_FSDP2, "this PyTorch lacks parts of FSDP2 that the scripts use")
 class ShardedTest(DdpTest):
     def environment(self, **variables):
         environment = super().environment(**variables)

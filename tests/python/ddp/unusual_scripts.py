@@ -11,6 +11,7 @@ import os
 import sys
 import threading
 import time
+import warnings
 
 import torch
 from plain_scripts import RANK, SIZE, Learner, digest, note, unseen
@@ -277,6 +278,7 @@ def saves_each_ranks_position():
     """A checkpoint must hold the average, rank 0's value of a common key, and each rank's key."""
     import torch.distributed.checkpoint as dcp
 
+    warnings.filterwarnings("ignore", "TypedStorage")  # PyTorch 2.6 prints it under torchrun, too
     model = trained_counter()
     state = {"model": model.module, "own": torch.tensor(RANK), "loader": {f"rank{RANK}": 7 + RANK}}
     dcp.async_save(state, checkpoint_id="folder").result()

@@ -17,7 +17,7 @@ from unittest import mock
 import torch
 
 from meshes import SECONDS_MAX
-from ranks.groups import GroupsTest
+from ranks.groups import GroupsTest, runs_fsdp2
 from ranks.shards_test import shard
 from training.streaming_torch_test import whole
 
@@ -158,6 +158,7 @@ class Groups(RanksTest):
         self.assert_averages_end_equal(lambda model: model)
 
 
+@runs_fsdp2
 class Shards(RanksTest):
     def test_a_timed_checkpoint_holds_the_global_model(self) -> None:
         folder = self.new_folder()

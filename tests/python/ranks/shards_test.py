@@ -211,6 +211,7 @@ class Shards(GroupsTest):
         self.run_groups(work, groups=1)
 
 
+@runs_fsdp2
 class Fragments(GroupsTest):
     def test_shards_stream_and_agree(self):
         def work(group, _rank):

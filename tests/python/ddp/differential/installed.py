@@ -7,6 +7,5 @@ import importlib.metadata
 import importlib.util
 
 _RELEASE = tuple(map(int, importlib.metadata.version("torch").split(".")[:2]))
-HAS_CPU_SCALER = HAS_DISTRIBUTED_CHECKPOINT = _RELEASE >= (2, 3)
 HAS_SAFETENSORS = importlib.util.find_spec("safetensors") is not None
 HAS_FSDP2 = _RELEASE >= (2, 12)  # with all the options that the scripts use

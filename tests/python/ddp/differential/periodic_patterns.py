@@ -11,7 +11,7 @@ puts code under an `if`, unless its condition is false.
 """
 
 from . import sharding_patterns
-from .installed import HAS_DISTRIBUTED_CHECKPOINT, HAS_SAFETENSORS
+from .installed import HAS_SAFETENSORS
 from .script import EPOCHS, RESUME_EPOCH, indent, join, when
 
 _INTERVALS = 1, 2, 5, 20, "epoch"
@@ -211,7 +211,7 @@ def add_collectives(script):
 def add_resume(script):
     # A distributed checkpoint takes a buffer from any rank, so those must not differ.
     is_center_common = script.has("buffer", "fixed") and script.has("buffers", "broadcast")
-    may_distribute = HAS_DISTRIBUTED_CHECKPOINT and (is_center_common or not script.has("buffer"))
+    may_distribute = is_center_common or not script.has("buffer")
     may_distribute &= not script.has("layout", "ZeRO")
     plain = not script.has_dtensors and "torch.save"
     form = script.choose("resume", plain, may_distribute and "distributed", chance=0.2)

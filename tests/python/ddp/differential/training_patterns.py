@@ -10,7 +10,6 @@ remember them, and `script.add` puts code into a named slot of the script's outl
 """
 
 from . import sharding_patterns
-from .installed import HAS_CPU_SCALER
 from .script import EPOCH_BATCHES, EPOCHS, indent, join, when
 
 _OPTIMIZERS = {
@@ -78,7 +77,7 @@ def add_optimizers(script):
 
 def choose_bad_batch(script):
     """Returns the batch in which one rank's gradient is not finite, or None."""
-    scalers = ["GradScaler", "GradScaler, counting updates"] if HAS_CPU_SCALER else []
+    scalers = ["GradScaler", "GradScaler, counting updates"]
     if script.choose("bad batch", "continue", *scalers, chance=0.3):
         return script.random.randrange(EPOCHS * EPOCH_BATCHES)
     return None
