@@ -163,10 +163,12 @@ class Shards(GroupsTest):
         self.run_groups(work, groups=1, workers=3)
 
     def test_shards_open_although_a_newer_pytorch_has_described_them_further(self):
+        properties = dcp.metadata.TensorProperties
+        known, finish = properties.__getstate__, dcp.FileSystemWriter.finish
+        newer = mock.patch.object(properties, "__getstate__", lambda x: (*known(x), "new"))
+
         def work(group, rank):
-            properties = dcp.metadata.TensorProperties
-            known = properties.__getstate__
-            with mock.patch.object(properties, "__getstate__", lambda x: (*known(x), "new")):
+            with mock.patch.object(dcp.FileSystemWriter, "finish", newer(finish)):
                 self.write(3)
             self.assert_holds(3)
 
