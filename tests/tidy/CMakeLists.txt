@@ -1,5 +1,5 @@
-# Target tidy: clang-tidy on the core, and on code that handles memory shared with other processes. A file that
-# has passed and has not changed is not checked again, also in other builds with the same ccache.
+# Target tidy: clang-tidy on those files of daemon/core and daemon/mem that tests/gate/lint.py leaves out. A file
+# that has passed and has not changed is not checked again, also in other builds with the same ccache.
 find_program(WEIGHTMESH_CLANG_TIDY clang-tidy-22)
 mark_as_advanced(WEIGHTMESH_CLANG_TIDY)
 if(NOT WEIGHTMESH_CLANG_TIDY OR NOT WEIGHTMESH_CCACHE)
@@ -15,11 +15,12 @@ set(launcher
     "CCACHE_COMPILERCHECK=%compiler% --version" CCACHE_EXTRAFILES=${CMAKE_SOURCE_DIR}/.clang-tidy
     ${ccache_launcher})
 set_target_properties(tidy PROPERTIES CXX_COMPILER_LAUNCHER "${launcher}" UNITY_BUILD OFF)
-foreach(library IN ITEMS weightmesh_core weightmesh_mem)
-  get_target_property(folder ${library} SOURCE_DIR)
-  get_target_property(sources ${library} SOURCES)
-  list(FILTER sources INCLUDE REGEX "\\.cc$")
-  list(TRANSFORM sources PREPEND ${folder}/)
-  target_sources(tidy PRIVATE ${sources})
-  target_link_libraries(tidy PRIVATE ${library})
+target_link_libraries(tidy PRIVATE weightmesh_core weightmesh_mem)
+file(STRINGS ${CMAKE_SOURCE_DIR}/tests/gate/unlinted.txt lines REGEX "^daemon/(core|mem)[ /]")
+foreach(line IN LISTS lines)
+  string(REPLACE " " ";" names "${line}")
+  list(POP_FRONT names folder)
+  list(FILTER names INCLUDE REGEX "\\.cc$")
+  list(TRANSFORM names PREPEND ${CMAKE_SOURCE_DIR}/${folder}/)
+  target_sources(tidy PRIVATE ${names})
 endforeach()

@@ -25,7 +25,9 @@ while [ $# -gt 0 ]; do
 done
 [ -n "$source" ] && [ -n "$object" ] || { echo "$0: needs SOURCE.cc and -o OBJECT" >&2; exit 2; }
 
-if ! found=$(clang-tidy-22 --quiet "$source" -- "${flags[@]}" 2>&1); then
+# These files are older than the linter, and are not rewritten for matters of style.
+style=-modernize-use-emplace,-performance-no-automatic-move
+if ! found=$(clang-tidy-22 --quiet --checks="$style" "$source" -- "${flags[@]}" 2>&1); then
   grep -v 'warnings\{0,1\} generated\.$' <<<"$found" >&2
   exit 1
 fi

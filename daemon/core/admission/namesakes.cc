@@ -58,6 +58,7 @@ void Namesakes::Warn(Run* run, const NodeInfo& from, const RunState& state,
   if (run->namesakes.size() >= kNamesakesMax) return;
   if (!run->namesakes.insert(state.founders_digest).second) return;
   std::vector<std::string> names;
+  names.reserve(state.replicas.size());
   for (const ReplicaInfo& replica : state.replicas) names.push_back(replica.name);
   if (names.size() > kNamesShownMax) names.resize(kNamesShownMax);
   context_->Warn(absl::StrCat("two runs named ", run->run_id(),

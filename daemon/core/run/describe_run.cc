@@ -25,6 +25,7 @@ std::string DescribeReplicas(const Run& run, const std::vector<ReplicaId>& repli
 std::string DescribeStart(const Run& run) {
   const DerivedTimes times = DeriveTimes(run.config(), absl::ZeroDuration());
   std::vector<ReplicaId> founders;
+  founders.reserve(run.founders().size());
   for (uint32_t rank = 0; rank < run.founders().size(); ++rank) {
     founders.push_back(run.founders().replica(rank));
   }
