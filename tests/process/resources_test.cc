@@ -167,7 +167,7 @@ TEST(HugeRequests, TheirMemoryReturnsToTheKernel) {
   constexpr uint64_t kRequestBytes = 64 * kMiB;
   const TemporaryFolder folder;
   const Daemon daemon(folder.path());
-  const auto stub = v1::MeshService::NewStub(
+  auto stub = v1::MeshService::NewStub(
       grpc::CreateChannel(daemon.Address(), grpc::InsecureChannelCredentials()));
   const long before_kb = FootprintOf(daemon.pid()).resident_kb;
   v1::GetStatsRequest request;
@@ -183,6 +183,9 @@ TEST(HugeRequests, TheirMemoryReturnsToTheKernel) {
     for (auto& call : calls) call = std::async(std::launch::async, ask);
     for (auto& call : calls) EXPECT_EQ(call.get(), grpc::StatusCode::RESOURCE_EXHAUSTED);
   }
+  // While the connection is open, gRPC holds a read buffer for it that is as large as its longest
+  // burst of bytes, and so depends on the scheduler.
+  stub.reset();
   const auto kept_bytes = [&] {
     return (FootprintOf(daemon.pid()).resident_kb - before_kb) * 1024;
   };
