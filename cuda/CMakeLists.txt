@@ -93,7 +93,9 @@ else()
     OBJECT_DEPENDS ${image} COMPILE_DEFINITIONS WEIGHTMESH_KERNEL_IMAGE="${image}")
   set_target_properties(weightmesh_cuda_driver PROPERTIES
     POSITION_INDEPENDENT_CODE ON CXX_VISIBILITY_PRESET hidden UNITY_BUILD OFF)
-  target_include_directories(weightmesh_cuda_driver PUBLIC ${CMAKE_SOURCE_DIR})
+  # With a file set, CMake knows that the image is private. Targets that link this one then compile while nvcc runs.
+  target_sources(weightmesh_cuda_driver PUBLIC FILE_SET HEADERS BASE_DIRS ${CMAKE_SOURCE_DIR}
+    FILES driver.h kernel_image.h)
   target_include_directories(weightmesh_cuda_driver SYSTEM PUBLIC ${WEIGHTMESH_CUDA_INCLUDE})
   target_link_libraries(weightmesh_cuda_driver PUBLIC ${CMAKE_DL_LIBS})
 endif()
