@@ -212,27 +212,35 @@ class Audit {
   std::map<PeerId, uint64_t> sent_updates_;
 };
 
-TEST(SimGlobalBooks, AfterAnyFaultsEachUpdateIsInTheModelOnceOrCountsAsDropped) {
-  for (uint64_t k = 0; k < FromEnvironment("WEIGHTMESH_GLOBAL_SEEDS", 30) && !HasFailure(); ++k) {
-    const uint64_t seed = TestSeed() + k;
-    SCOPED_TRACE("WEIGHTMESH_TEST_SEED=" + std::to_string(seed));
-    const std::vector<uint64_t> sites[] = {{0}, {1, 2}, {0}, {1, 2, 1, 0, 3, 2}};
-    GlobalWorld world(2 + seed % 7 + seed % 2 * 3, seed, 2048, sites[seed % 4]);
-    Audit audit(&world);
-    world.interleaves = seed % 3 != 0;
-    for (int fault = 0; fault < 6; ++fault) {
-      world.RunFor(1 + 10 * world.Uniform());
-      world.Disturb();
-    }
-    world.faults = 0;
-    world.RunFor(40);
-    audit.Close();
-    // The last 50 steps are 10 of those 40 s, by when all replicas have recovered.
-    audit.ExpectTrueDivisorFrom(world.step - 50);
-    // A step during a fault or its recovery (`disturbed_steps`) may weigh anything from 0 to 2.
-    for (uint32_t segment = 0; segment < world.layout.count(); ++segment)
-      EXPECT_NEAR(audit.WeightedSteps(segment), world.step, world.disturbed_steps + 0.5);
+// Runs the world of that seed through six random faults, and checks its accounts.
+void AuditRandomFaults(uint64_t seed) {
+  SCOPED_TRACE("WEIGHTMESH_TEST_SEED=" + std::to_string(seed));
+  const std::vector<uint64_t> sites[] = {{0}, {1, 2}, {0}, {1, 2, 1, 0, 3, 2}};
+  GlobalWorld world(2 + seed % 7 + seed % 2 * 3, seed, 2048, sites[seed % 4]);
+  Audit audit(&world);
+  world.interleaves = seed % 3 != 0;
+  for (int fault = 0; fault < 6; ++fault) {
+    world.RunFor(1 + 10 * world.Uniform());
+    world.Disturb();
   }
+  world.faults = 0;
+  world.RunFor(40);
+  audit.Close();
+  // The last 50 steps are 10 of those 40 s, by when all replicas have recovered.
+  audit.ExpectTrueDivisorFrom(world.step - 50);
+  // A step during a fault or its recovery (`disturbed_steps`) may weigh anything from 0 to 2.
+  for (uint32_t segment = 0; segment < world.layout.count(); ++segment)
+    EXPECT_NEAR(audit.WeightedSteps(segment), world.step, world.disturbed_steps + 0.5);
+}
+
+TEST(SimGlobalBooks, AfterAnyFaultsEachUpdateIsInTheModelOnceOrCountsAsDropped) {
+  for (uint64_t k = 0; k < FromEnvironment("WEIGHTMESH_GLOBAL_SEEDS", 30) && !HasFailure(); ++k)
+    AuditRandomFaults(TestSeed() + k);
+}
+
+// In these worlds a site's delegate holds an ordinary update and a merge that the owner will drop.
+TEST(SimGlobalBooks, AMergeThatIsDroppedTakesNoOtherUpdateOfItsSiteWithIt) {
+  for (const uint64_t seed : {32251, 40357}) AuditRandomFaults(seed);
 }
 
 // Replica 1's datagrams are 0.5 s late.

@@ -62,6 +62,16 @@ bool HasPieceWith(uint8_t flags, const UpdateMessage& update, const Layout& layo
       [flags](const PieceCode& piece) { return (piece.flags() & flags) != 0; });
 }
 
+// A *merge* holds the training of one side of a network partition. The owner drops a merge that was
+// computed for another history than its own, and it cannot take a sum apart. So a delegate keeps
+// ordinary updates for its next sum. Those that set weights stay, as they must arrive together.
+void PutMergesFirst(PendingUpdates::Choice* chosen) {
+  const auto is_merge = [](const PendingUpdates::Held* held) { return held->update.is_merge; };
+  if (std::ranges::none_of(*chosen, is_merge)) return;
+  std::erase_if(*chosen,
+                [](const PendingUpdates::Held* held) { return held->update.is_training(); });
+}
+
 }  // namespace
 
 // A peer has one slot for each kind of message, in which a newer one replaces the older.
@@ -298,6 +308,7 @@ PendingUpdates::Choice PendingUpdates::ChooseTraining(std::optional<uint64_t> si
   // A replica with an earlier update may be about to set its weights, too.
   if (first_ordinary_step < first_set_step && !has_waited_too_long)
     std::erase_if(chosen, [](const Held* held) { return held->update.sets_weights; });
+  if (site.has_value()) PutMergesFirst(&chosen);
   return chosen;
 }
 
