@@ -45,13 +45,13 @@ class Unusual(DdpTest):
         """The average adds 10 to each weight. The script restores the old ones, and adds 1."""
         weights = [torch.ones(3, dtype=torch.bfloat16), torch.ones(2, 3).t(), torch.tensor(1.0)]
         restored = mock.Mock(has_mostly_old_elements=bool, outdated_parameters=list)
-        watch = mock.Mock(parameters=weights, has_undone_average=bool, restored=lambda _: restored)
+        watch = mock.Mock(parameters=weights, restored=lambda _: restored)
         averages = {id(each): each + 10 for each in weights}
         replica = mock.Mock(global_values=lambda some: [(x, averages[id(x)]) for x in some])
         kept = backups.Backups(watch, replica, local_rank=0)
         self.enterContext(mock.patch.object(backups, "check_room", side_effect=backups.NoRoom))
         self.enterContext(contextlib.chdir(self.folder))
-        kept.before_average(None)
+        kept.before_average(statistics=())
         for each in weights:
             each += 1
         kept.redo_average(None)
@@ -90,6 +90,12 @@ class Unusual(DdpTest):
     def test_a_restored_backup_gets_the_average_of_the_running_statistics_again(self):
         self.assert_healthy(self.ddp("--local=2", UNUSUAL, "restores_old_statistics"))
         self.assert_equal_on([0, 1], "evaluated")
+
+    def test_a_backup_does_not_undo_an_average_that_has_been_repeated(self):
+        for cause in "two_averages", "another_machines_average":
+            with self.subTest(cause):
+                script = UNUSUAL, f"restores_one_backup_after_{cause}"
+                self.assert_healthy(self.ddp("--local=2", "--nproc-per-node=2", *script))
 
     def test_a_rank_that_has_voted_for_an_average_is_never_taken_for_a_lagging_loop(self):
         options = "--local=3", "--regime=pretraining"

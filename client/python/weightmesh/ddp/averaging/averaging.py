@@ -159,11 +159,16 @@ class Averager:
             if self._passes.step == self._first_step or not self.watch.edit(now).share:
                 return ""
             if self.watch.has_undone_average(now):
-                self.backups.redo_average(now)
-                if (
-                    self._agent.local_world_size == 1
-                ):  # otherwise the other local ranks need it, too
-                    return ""
+                # Other local ranks need the repair too, and get it through another average. That
+                # must find the restored weights, because the script may restore them once more.
+                obstacle = self._request(request, now) if self._agent.local_world_size > 1 else ""
+                if self.watch.has_undone_average(now := self.watch.sample()):
+                    self.backups.redo_average(now)
+                return obstacle
+        return self._request(request, now)
+
+    def _request(self, request: AverageRequest, now: WeightSample) -> str:
+        """Asks the other ranks, unless the answer is known. Returns the obstacle, or ""."""
         if self._equalizer.has_averaged_swap(now):
             return ""
         if self.voter.has_had_final_average:

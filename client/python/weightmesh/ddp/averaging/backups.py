@@ -16,7 +16,7 @@ import contextlib
 import mmap
 import tempfile
 from typing import Callable
-from collections.abc import Collection, Iterator
+from collections.abc import Iterable
 
 import torch
 
@@ -43,19 +43,12 @@ class Backups:
         # The running statistics, with their values before and after the last average.
         self._statistics: tuple[list[torch.Tensor], Snapshot, Snapshot] | None = None
 
-    @contextlib.contextmanager
-    def averaging(self, statistics: Collection[torch.Tensor]) -> Iterator[None]:
-        """Surrounds an average, and notes how it changes these running statistics."""
+    def before_average(self, statistics: Iterable[torch.Tensor]) -> None:
+        """Copies these running statistics, and the weights: to host memory, or else to the disk."""
         tensors = list(statistics)
         before = Snapshot(tensors)
-        yield
-        self._statistics = tensors, before, Snapshot(tensors)
-
-    def before_average(self, now: WeightSample) -> None:
-        """Copies the weights to the host's memory, or else to its disk."""
-        if self._watch.has_undone_average(now):
-            self.redo_average(now)
-        elif self._has_global_model:
+        self._statistics = tensors, before, before
+        if self._has_global_model:
             self._copy, parameters = None, self._watch.parameters
             size = sum(each.nbytes for each in parameters)
             try:
@@ -65,6 +58,11 @@ class Backups:
             except NoRoom:
                 with contextlib.suppress(OSError):  # few scripts need the copy
                     self._copy = _copy_to_disk(parameters).copy
+
+    def after_average(self) -> None:
+        if self._statistics is not None:
+            tensors, before, _ = self._statistics
+            self._statistics = tensors, before, Snapshot(tensors)
 
     def free(self) -> None:
         self._copy = self._statistics = None

@@ -69,12 +69,21 @@ class Equalizer:
     def average_live_weights(self, key: Key, votes: dict[int, Vote]) -> bool:
         """Averages through the Mesh. Returns whether the checksums agree afterwards."""
         step, now = self._passes.step, self.watch.sample()
-        self.backups.before_average(now)
-        self.watch.before_average(now)
-        with self.backups.averaging(self._models.statistics().values()):
-            self._catch_up(step, votes)
-            self._replica.average()
-            is_equal = self._verify(key, self._models.broadcast_buffers(), self.watch.parameters)
+        # If this only repeats an average, the script may still restore a backup from before that
+        # one. So the weights from then are kept.
+        is_repeated = all(
+            each.step == step and each.is_averaged and not each.edit.share
+            for each in votes.values()
+        )
+        if is_repeated or self.watch.has_undone_average(now):
+            self.backups.redo_average(now)
+        else:
+            self.backups.before_average(self._models.statistics().values())
+            self.watch.before_average(now)
+        self._catch_up(step, votes)
+        self._replica.average()
+        is_equal = self._verify(key, self._models.broadcast_buffers(), self.watch.parameters)
+        self.backups.after_average()
         self.watch.after_average(key.step)
         self.averaged_step = step if is_equal and key.step == step else -1
         self.averaged_ranks = len(votes)

@@ -253,8 +253,6 @@ class WeightWatch:
 
     def before_average(self, now: WeightSample) -> None:
         """Keeps the weights from before an average, to recognize a restored backup later."""
-        if self.has_undone_average(now):
-            return  # the script may restore the same backup again
         if (edit := self.edit(now)).share:
             # A slower machine has yet to make this edit, and will then be compared with this rank.
             # The average also hides it from the next sync point, which would learn it as usual.
