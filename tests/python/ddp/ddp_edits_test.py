@@ -13,7 +13,7 @@ import unittest
 import meshes  # noqa: F401
 import torch
 
-from weightmesh.ddp.averaging.votes import Vote, find_obstacle
+from weightmesh.ddp.averaging.votes import Edit, Vote, find_obstacle
 from weightmesh.ddp.averaging.weight_watch import WeightWatch
 
 
@@ -168,6 +168,17 @@ class Edits(unittest.TestCase):
             self.assertIn("rank 0 has swapped", obstacle(trainers, 20))
             # It could be a temporary interpolation with the initial weights.
             self.assertIn("rank 0 has swapped", obstacle((Trainer(habit, 5), Trainer("", 5)), 5))
+
+    def test_one_far_swap_on_all_ranks_is_common_although_it_leads_back_on_only_some(self):
+        def obstacle_at(*distances):
+            edits = [Edit(0.9, x, 7, 0.9, x, back) for x, back in zip(distances, (0.51, 0.28))]
+            votes = {k: Vote(16, x, last_move=0.02, site=1) for k, x in enumerate(edits)}
+            return find_obstacle(votes, 16, 0, lambda rank: rank)
+
+        self.assertEqual(obstacle_at(7.38, 7.39), "")
+        # Rank 1 may have reset its weights instead, or have made an ordinary edit.
+        self.assertIn("rank 0 has swapped", obstacle_at(7.38, 5))
+        self.assertIn("rank 0 has swapped", obstacle_at(0.05, 0.05))
 
     def test_a_first_pull_is_known_once_another_rank_has_kept_its_own(self):
         trainers = Trainer("Lookahead", 5), Trainer("Lookahead", 5)

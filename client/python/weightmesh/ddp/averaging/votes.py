@@ -38,8 +38,8 @@ _BACKWARD_SHARE_MIN = 0.3
 # The same code moves the weights of two machines about equally far. Their data differs, so there
 # is some tolerance, and more if all ranks want the average at the same line.
 _DISTANCE_RATIO_MAX, _DISTANCE_RATIO_AT_ONE_LINE_MAX = 2, 8
-# The ranks of one machine edit alike, up to this share, as with stochastic rounding.
-_DISTANCE_TOLERANCE_WITHIN_MACHINE = 0.05
+# Edits go equally far if they differ by at most this share, as with stochastic rounding.
+_DISTANCE_TOLERANCE = 0.05
 # An edit is a jump if it goes so many times as far as an update, like a reset or a rollback.
 _JUMP_UPDATES_MIN = 4
 # Two obstacles that other modules recognize.
@@ -224,7 +224,7 @@ def find_obstacle(
         # Under DDP the ranks of one machine have equal weights, so their edits must match.
         of_local_rank_0 = votes.get(first_rank_beside(rank), vote).edit
         if edit.is_rewrite and not math.isclose(
-            edit.distance, of_local_rank_0.distance, rel_tol=_DISTANCE_TOLERANCE_WITHIN_MACHINE
+            edit.distance, of_local_rank_0.distance, rel_tol=_DISTANCE_TOLERANCE
         ):
             return f"the ranks on the machine of rank {rank} have swapped in different weights"
     return _at_different_lines(votes)
@@ -248,11 +248,22 @@ def _common_edit(votes: Mapping[int, Vote], step: int) -> Edit:
         # weights are averaged too, so a swap is common only if that rank has made it as well.
         edits += [vote.edit for vote in votes.values() if vote.step < step]
     common = Edit._make(map(min, zip(*edits))) if edits else Edit()
-    all_have_swapped = all(x.may_be_swapped and x.edit.leads_back for x in votes.values())
-    if _are_at_one_line(votes) and all_have_swapped:
+    if _are_at_one_line(votes) and _have_all_swapped(votes):
         # No rank has live weights, so it does not matter whose swap leads back more clearly.
         common = common._replace(backward_share=max(x.edit.backward_share for x in votes.values()))
     return common
+
+
+def _have_all_swapped(votes: Mapping[int, Vote]) -> bool:
+    """Whether all edits lead to earlier weights, or are jumps of practically the same distance."""
+    if not all(each.may_be_swapped for each in votes.values()):
+        return False
+    distances = [each.edit.distance for each in votes.values()]
+    are_alike = math.isclose(min(distances), max(distances), rel_tol=_DISTANCE_TOLERANCE)
+    return all(
+        each.edit.leads_back or (are_alike and each.edit.is_jump(each.last_move))
+        for each in votes.values()
+    )
 
 
 def awaited_followers(votes: Mapping[int, Vote]) -> set[str]:
