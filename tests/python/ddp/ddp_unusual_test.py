@@ -20,7 +20,6 @@ from weightmesh.ddp.files import rescue_file
 from weightmesh.ddp.collectives.module_sync import Fingerprint
 
 UNUSUAL = PLAIN.with_name("unusual_scripts.py")
-BACKUPS = PLAIN.with_name("backup_scripts.py")
 
 
 class Unusual(DdpTest):
@@ -89,14 +88,12 @@ class Unusual(DdpTest):
         self.assert_equal_on([0, 1], "evaluated")
 
     def test_a_restored_backup_gets_the_average_of_the_running_statistics_again(self):
-        self.assert_healthy(self.ddp("--local=2", BACKUPS, "restores_old_statistics"))
+        self.assert_healthy(self.ddp("--local=2", UNUSUAL, "restores_old_statistics"))
         self.assert_equal_on([0, 1], "evaluated")
 
     def test_a_backup_does_not_undo_an_average_that_has_been_repeated(self):
-        for cause in "two_averages", "another_machines_average":
-            with self.subTest(cause):
-                script = BACKUPS, f"restores_one_backup_after_{cause}"
-                self.assert_healthy(self.ddp("--local=2", "--nproc-per-node=2", *script))
+        script = UNUSUAL, "restores_one_backup_after_two_averages"
+        self.assert_healthy(self.ddp("--local=2", "--nproc-per-node=2", *script))
 
     def test_a_rank_that_has_voted_for_an_average_is_never_taken_for_a_lagging_loop(self):
         options = "--local=3", "--regime=pretraining"

@@ -72,6 +72,42 @@ def restores_on_one_machine():
     until_synced(net, step)
 
 
+def model_with_backup():
+    """Trains a model with BatchNorm. Returns it, and a function that restores this state."""
+    net = torch.nn.Sequential(torch.nn.Linear(8, 8), torch.nn.BatchNorm1d(8))
+    model, optimizer = DistributedDataParallel(net), torch.optim.SGD(net.parameters(), 0.01)
+    for _ in range(4):
+        model.zero_grad()
+        model(torch.randn(4, 8) + RANK).pow(3).sum().backward()
+        optimizer.step()
+    backup = [(each, unseen(each).clone()) for each in [*net.parameters(), *net.buffers()]]
+    return model, lambda: [unseen(each).copy_(old) for each, old in backup]
+
+
+def restores_old_statistics():
+    """Rank 0 restores a copy of its model from before the average, with its running statistics."""
+    model, restore = model_with_backup()
+    model.eval()
+    if RANK == 0:
+        restore()
+    with torch.no_grad():
+        note("evaluated", model(torch.ones(2, 8)).tolist())
+
+
+def restores_one_backup_after_two_averages():
+    """All ranks, or those of one machine, also restore it in between, which causes the second."""
+    for restoring_ranks in range(SIZE), (0, 1):
+        model, restore = model_with_backup()
+        with torch.no_grad():
+            averaged = model.module.eval()(inputs := torch.ones(2, 8))
+            if RANK in restoring_ranks:
+                restore()
+                model.module.eval()(inputs)
+            dist.barrier()
+            restore()
+            torch.testing.assert_close(model.module.eval()(inputs), averaged)
+
+
 def evaluates_while_rank_0_lags():
     """Rank 0 evaluates a step earlier, while the others wait with Lookahead's first pull."""
     net = torch.nn.Linear(8, 8)

@@ -40,6 +40,8 @@ _BACKWARD_SHARE_MIN = 0.3
 _DISTANCE_RATIO_MAX, _DISTANCE_RATIO_AT_ONE_LINE_MAX = 2, 8
 # Edits go equally far if they differ by at most this share, as with stochastic rounding.
 _DISTANCE_TOLERANCE = 0.05
+# Noise or a reset points towards earlier weights by no more than this share.
+_NOISE_BACKWARD_SHARE_MAX = 0.1
 # An edit is a jump if it goes so many times as far as an update, like a reset or a rollback.
 _JUMP_UPDATES_MIN = 4
 # Two obstacles that other modules recognize.
@@ -255,15 +257,14 @@ def _common_edit(votes: Mapping[int, Vote], step: int) -> Edit:
 
 
 def _have_all_swapped(votes: Mapping[int, Vote]) -> bool:
-    """Whether all edits lead to earlier weights, or are jumps of practically the same distance."""
+    """Whether all edits lead to earlier weights. Jumps of one distance need less evidence."""
     if not all(each.may_be_swapped for each in votes.values()):
         return False
     distances = [each.edit.distance for each in votes.values()]
     are_alike = math.isclose(min(distances), max(distances), rel_tol=_DISTANCE_TOLERANCE)
-    return all(
-        each.edit.leads_back or (are_alike and each.edit.is_jump(each.last_move))
-        for each in votes.values()
-    )
+    if are_alike and all(each.edit.is_jump(each.last_move) for each in votes.values()):
+        return all(each.edit.backward_share > _NOISE_BACKWARD_SHARE_MAX for each in votes.values())
+    return all(each.edit.leads_back for each in votes.values())
 
 
 def awaited_followers(votes: Mapping[int, Vote]) -> set[str]:
