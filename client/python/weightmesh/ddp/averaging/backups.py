@@ -60,6 +60,7 @@ class Backups:
                     self._copy = _copy_to_disk(parameters).copy
 
     def after_average(self) -> None:
+        """Notes the averaged running statistics, which `redo_average` writes back."""
         if self._statistics is not None:
             tensors, before, _ = self._statistics
             self._statistics = tensors, before, Snapshot(tensors)

@@ -257,7 +257,10 @@ def _common_edit(votes: Mapping[int, Vote], step: int) -> Edit:
 
 
 def _have_all_swapped(votes: Mapping[int, Vote]) -> bool:
-    """Whether all edits lead to earlier weights. Jumps of one distance need less evidence."""
+    """Whether all edits lead to earlier weights, as a swap to a moving average does.
+
+    If all ranks have moved far and by the same distance, any direction but that of noise counts.
+    """
     if not all(each.may_be_swapped for each in votes.values()):
         return False
     distances = [each.edit.distance for each in votes.values()]
