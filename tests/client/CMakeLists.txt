@@ -21,8 +21,8 @@ set(with_daemon weightmesh_fake_daemon weightmesh_client_objects)
 
 weightmesh_tests(client
   QUICK abi global_code global_size global_wire int8 job_variables jump_guard kernels mix_pool modulo_wire
-        orthogonal_gain piece_map segment_passes snapshot_format retry_policy same_batch_detector start_choice streamer
-        struct_size whole_model_step
+        orthogonal_gain pending_updates piece_map segment_passes snapshot_format retry_policy same_batch_detector
+        start_choice streamer struct_size whole_model_step
   SOURCES $<TARGET_OBJECTS:client_c_header>
   LIBRARIES ${with_daemon} LABELS core)
 target_compile_definitions(client_tests PRIVATE WEIGHTMESH_VERSION="${PROJECT_VERSION}")

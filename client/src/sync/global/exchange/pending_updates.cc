@@ -64,12 +64,19 @@ bool HasPieceWith(uint8_t flags, const UpdateMessage& update, const Layout& layo
 
 // A *merge* holds the training of one side of a network partition. The owner drops a merge that was
 // computed for another history than its own, and it cannot take a sum apart. So a delegate keeps
-// ordinary updates for its next sum. Those that set weights stay, as they must arrive together.
+// the other updates for its next sum. But all updates that set weights must arrive together, so
+// they stay if one of them is a merge.
 void PutMergesFirst(PendingUpdates::Choice* chosen) {
-  const auto is_merge = [](const PendingUpdates::Held* held) { return held->update.is_merge; };
-  if (std::ranges::none_of(*chosen, is_merge)) return;
-  std::erase_if(*chosen,
-                [](const PendingUpdates::Held* held) { return held->update.is_training(); });
+  bool has_merge = false;
+  bool merge_sets_weights = false;
+  for (const PendingUpdates::Held* held : *chosen) {
+    has_merge |= held->update.is_merge;
+    merge_sets_weights |= held->update.is_merge && held->update.sets_weights;
+  }
+  if (!has_merge) return;
+  std::erase_if(*chosen, [&](const PendingUpdates::Held* held) {
+    return !held->update.is_merge && !(merge_sets_weights && held->update.sets_weights);
+  });
 }
 
 }  // namespace
@@ -288,14 +295,19 @@ PendingUpdates::Choice PendingUpdates::ChooseTraining(std::optional<uint64_t> si
   // Only the owner takes sums. A delegate combines plain updates.
   Choice chosen = Usable(/*consensus=*/0, /*takes_sums=*/!site.has_value());
   if (chosen.empty() || !TryToEndWait(site) || !TryToPassOverMissing(site)) return {};
-  // If there is a reset, its rule alone decides. The rest is for other updates that set weights.
-  const bool has_reset = DelayResets(site, &chosen);
-  if (has_reset) return chosen;
+  // If there is a reset, its rule alone decides.
+  if (!DelayResets(site, &chosen)) DelaySetWeights(&chosen);
+  if (site.has_value()) PutMergesFirst(&chosen);
+  return chosen;
+}
+
+// Removes the updates that set weights from `chosen` while another is from an earlier step.
+void PendingUpdates::DelaySetWeights(Choice* chosen) const {
   // The earliest training steps among the updates that set weights, and among the others.
   uint64_t first_set_step = UINT64_MAX;
   uint64_t first_ordinary_step = UINT64_MAX;
   bool has_waited_too_long = false;
-  for (const Held* held : chosen) {
+  for (const Held* held : *chosen) {
     const UpdateMessage& update = held->update;
     if (!update.sets_weights) {
       first_ordinary_step = std::min(first_ordinary_step, update.run_step);
@@ -307,9 +319,7 @@ PendingUpdates::Choice PendingUpdates::ChooseTraining(std::optional<uint64_t> si
   }
   // A replica with an earlier update may be about to set its weights, too.
   if (first_ordinary_step < first_set_step && !has_waited_too_long)
-    std::erase_if(chosen, [](const Held* held) { return held->update.sets_weights; });
-  if (site.has_value()) PutMergesFirst(&chosen);
-  return chosen;
+    std::erase_if(*chosen, [](const Held* held) { return held->update.sets_weights; });
 }
 
 // Returns the updates of a consensus once all its members have sent theirs, or else none. A

@@ -72,6 +72,8 @@ class PendingUpdates {
   bool TryToPassOverMissing(std::optional<uint64_t> site);
   // Removes from `chosen` the resets that must wait. Returns whether it contained any reset.
   bool DelayResets(std::optional<uint64_t> site, Choice* chosen) const;
+  // Likewise removes the other updates that set weights, if they must wait.
+  void DelaySetWeights(Choice* chosen) const;
 
   Context& context_;
   std::map<std::pair<PeerId, Slot>, Held> held_;
