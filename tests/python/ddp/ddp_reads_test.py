@@ -29,6 +29,32 @@ class Reads(ForkingDdpTest):
     def test_rank_0_evaluates_the_model_before_the_last_update_of_its_moving_average(self):
         self.assert_counts_each_update_once("evaluates_both_before_the_last_update")
 
+    def assert_passes(self, script):
+        for shape in ["--local=3"], ["--local=2", "--nproc-per-node=2"]:
+            with self.subTest(shape):
+                self.assert_healthy(self.ddp(*shape, *self.python, READING, script))
+
+    def test_a_backup_gets_its_average_although_an_edit_has_been_evaluated_since(self):
+        self.assert_passes("evaluates_an_edit_before_it_restores_a_backup")
+
+    def test_it_also_does_if_the_other_ranks_have_gone_on(self):
+        self.assert_passes("evaluates_an_edit_on_rank_0_while_the_others_go_on")
+
+    def test_it_also_does_after_steps_without_an_update(self):
+        self.assert_passes("computes_gradients_before_it_restores_a_backup")
+
+    def test_an_edited_backup_gets_its_average_before_a_save(self):
+        self.assert_passes("saves_an_edited_backup_on_rank_0")
+
+    def test_the_job_fails_if_the_rank_that_saves_it_last_cannot_repair_it(self):
+        script = *self.python, READING, "saves_an_edited_backup_on_rank_1"
+        launch = self.ddp("--local=2", "--nproc-per-node=2", *script)
+        self.assert_ends(launch, 1)
+        self.assertRegex(launch.errors(), "the last checkpoint lacks .*has restored a backup")
+
+    def test_an_edit_of_the_average_that_differs_between_machines_is_averaged(self):
+        self.assert_passes("evaluates_before_and_after_a_lasting_edit")
+
     @unittest.skipUnless(HAS_FSDP2, "this PyTorch is too old")
     def test_they_also_work_with_fsdp2_and_compiled_code(self):
         names = "reads_within_compiled_code", "evaluates_a_sharded_moving_average"

@@ -10,7 +10,7 @@ import sys
 import weakref
 
 import torch
-from plain_scripts import RANK, SIZE, Learner, digest, new_net, note
+from plain_scripts import RANK, SIZE, Learner, digest, new_net, note, unseen
 from torch import distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 from torch.nn.utils import prune
@@ -174,6 +174,104 @@ def evaluates_the_average_before_its_last_update():
 
 def evaluates_both_before_the_last_update():
     reads_before_the_last_update(lambda net, average: (net.eval()(X), average(X)))
+
+
+def evaluate(net):
+    with torch.no_grad():
+        net.eval()(X)
+
+
+def back_up_and_evaluate(net):
+    """Returns a function that restores the weights from before the average, and that average."""
+    weights = [unseen(each) for each in net.parameters()]
+    backup = [each.clone() for each in weights]
+    evaluate(net)
+    assert not torch.equal(backup[0], weights[0])
+    averaged = [each.clone() for each in weights]
+    return lambda: [each.copy_(old) for each, old in zip(weights, backup)], averaged
+
+
+def assert_saves(net, wanted):
+    torch.save(net.state_dict(), f"model{RANK}.pt")
+    torch.testing.assert_close(list(torch.load(f"model{RANK}.pt").values()), wanted)
+
+
+def evaluate_an_edit_and_restore(net, saves):
+    restore, averaged = back_up_and_evaluate(net)
+    unseen(net[0].bias).add_(1e-3)
+    evaluate(net)
+    restore()
+    if saves:
+        assert_saves(net, averaged)
+
+
+def evaluates_an_edit_before_it_restores_a_backup():
+    (learner := Learner()).train(10)
+    evaluate_an_edit_and_restore(learner.net, saves=RANK == 0)
+
+
+def evaluates_an_edit_on_rank_0_while_the_others_go_on():
+    (learner := Learner()).train(10)
+    if RANK == 0:
+        evaluate_an_edit_and_restore(learner.net, saves=True)
+        learner.net.train()
+    learner.train(10)
+
+
+def computes_gradients_before_it_restores_a_backup():
+    """These passes count as steps, so the second evaluation gets an average of its own."""
+    (learner := Learner()).train(10)
+    restore, averaged = back_up_and_evaluate(learner.net)
+    learner.net.train()
+    for _ in range(3):
+        learner.loss().backward()
+    evaluate(learner.net)
+    restore()
+    if RANK == 0:
+        assert_saves(learner.net, averaged)
+
+
+def saves_an_edited_backup_on_rank_0():
+    saves_an_edited_backup(0, assert_saves)
+
+
+def saves_an_edited_backup_on_rank_1():
+    saves_an_edited_backup(1, lambda net, wanted: torch.save(net.state_dict(), "model.pt"))
+
+
+def saves_an_edited_backup(rank, save):
+    """That rank shifts all that it has restored, so that no element has its old value."""
+    (learner := Learner()).train(10)
+    restore, averaged = back_up_and_evaluate(learner.net)
+    if rank == RANK:
+        restore()
+        for each in learner.net.parameters():
+            unseen(each).add_(1e-4)
+        save(learner.net, [each + 1e-4 for each in averaged])
+    dist.barrier()
+
+
+def evaluates_before_and_after_a_lasting_edit():
+    """The edit is Lookahead's. Its slow weights differ, as every other pull gets no average."""
+    learner = Learner()
+    weights = [unseen(each) for each in learner.net.parameters()]
+    slow = [each.clone() for each in weights]
+
+    def pull():
+        for each, old in zip(weights, slow):
+            each.copy_(old.lerp_(each, 0.5))
+
+    for _ in range(4):
+        learner.train(5)
+        pull()
+        learner.train(5)
+        evaluate(learner.net)
+        averaged = learner.digest()
+        pull()
+        evaluate(learner.net)
+        assert learner.digest() != averaged
+        assert_equal_on_all_ranks(learner.digest())
+        learner.net.train()
 
 
 X = torch.ones(1, SIZE)

@@ -28,6 +28,7 @@ from .voter import RANKS_HAVE_GONE_ON, AverageRequest, Voter
 from .weight_sample import WeightSample
 
 _OTHER_THREAD = "it runs on another thread. Give that thread a copy of the state_dict"
+_OLD_BACKUP = "this rank alone has restored a backup. Take the backup after model.eval()"
 # A follower that a line runs at least so often is a teacher or a target network of the training.
 _TEACHER_UPDATES = 4
 
@@ -85,6 +86,8 @@ class Averager:
         # hint must keep getting its average.
         if access == Access.SAVE:
             self._patterns.on_save(self.watch.updates)
+            if obstacle and self.has_averaged and self.watch.has_old_weights(self.watch.sample()):
+                self.on_save_of_own_weights(_OLD_BACKUP)
         # If this step has had its average, a single rank may do with those weights what it likes,
         # as under torchrun. Only an obstacle that concerns all ranks is then worth a warning.
         if is_hint or (self.has_averaged and not self.voter.concerns_all(obstacle)):
@@ -154,18 +157,20 @@ class Averager:
 
     def _average_if_needed(self, request: AverageRequest, now: WeightSample) -> str:
         """Requests an average unless the weights are equal already. Returns the obstacle, or ""."""
-        if self.has_averaged:
-            # The script may have changed the weights since this step's average.
-            if self._passes.step == self._first_step or not self.watch.edit(now).share:
-                return ""
-            if self.watch.has_undone_average(now):
-                # Other local ranks need the repair too, and get it through another average. That
-                # must find the restored weights, because the script may restore them once more.
-                obstacle = self._request(request, now) if self._agent.local_world_size > 1 else ""
-                if self.watch.has_undone_average(now := self.watch.sample()):
-                    self.backups.redo_average(now)
-                return obstacle
-        return self._request(request, now)
+        if not self.has_averaged:
+            return self._request(request, now)
+        # The script may have changed the weights since this step's average.
+        if self._passes.step == self._first_step or not self.watch.edit(now).share:
+            return ""
+        # Other local ranks need the repair of a backup too, and get it through another average.
+        # That must find the restored weights, because the script may restore them once more.
+        is_undone = self.watch.has_undone_average(now)
+        repairs_alone = is_undone and self._agent.local_world_size == 1
+        obstacle = "" if repairs_alone else self._request(request, now)
+        # A backup that the script has edited looks like a swap, and so may meet an obstacle.
+        if repairs_alone or obstacle:
+            self.backups.redo_average(self.watch.sample())
+        return obstacle
 
     def _request(self, request: AverageRequest, now: WeightSample) -> str:
         """Asks the other ranks, unless the answer is known. Returns the obstacle, or ""."""

@@ -5,7 +5,7 @@ Under `weightmesh run --ddp` the machines have different weights between the bac
 
 - The *live* weights, which are being trained, go through the Mesh.
 - Weights that the script has *swapped* in for a moment, such as an EMA, bypass it. So does a
-  *follower*, a second module that holds such weights.
+  *follower*, a second module that holds such weights, and an edit of this step's average.
 
 Afterwards the ranks compare checksums. `votes` has the state of each rank that takes part, and
 `key` identifies that vote. A fast machine may already be beyond `key.step`.
@@ -71,10 +71,7 @@ class Equalizer:
         step, now = self._passes.step, self.watch.sample()
         # If this only repeats an average, the script may still restore a backup from before that
         # one. So the weights from then are kept.
-        is_repeated = all(
-            each.step == step and each.is_averaged and not each.edit.share
-            for each in votes.values()
-        )
+        is_repeated = all(each.lacks_update and not each.edit.share for each in votes.values())
         if is_repeated or self.watch.has_undone_average(now):
             self.backups.redo_average(now)
         else:
@@ -107,6 +104,9 @@ class Equalizer:
         is bypassed. If the script keeps these weights after all, their plain mean is as good.
         """
         agent, parameters = self._agent, self.watch.parameters
+        # Under FSDP2 one shard may be a restored backup, while another has an edit.
+        if self.watch.has_undone_average(now := self.watch.sample()):
+            self.backups.redo_average(now)
         checksums = by_shard({k: each.checksum for k, each in votes.items()}, self.shards)
         if any(len(set(each.values())) > 1 for each in checksums):  # all may have loaded one file
             nodes = sorted(set(map(agent.layout.node_of, votes)))

@@ -18,6 +18,7 @@ A *site* is the line of the script from which a request comes.
 
 from __future__ import annotations
 
+import functools
 import time
 from typing import Callable, NamedTuple
 
@@ -37,11 +38,13 @@ from .votes import (
     HAS_JUMPED,
     Proposal,
     Vote,
+    all_with_one_shard,
     awaited_followers,
     by_shard,
     due_followers,
     find_obstacle,
     find_obstacle_of_shards,
+    is_for_edited_average,
 )
 
 # Reasons for which an access gets no average.
@@ -251,6 +254,7 @@ class Voter:
             site=request.site.id if request else None,
             is_final=request is not None and request.access == Access.END,
             is_averaged=self._equalizer.has_averaged,
+            lacks_update=watch.is_averaged,
             mesh_step=self._replica.steps,
             has_reset=self._reset_step == key.step,
             wants_buffers=self._wants_buffers,
@@ -271,7 +275,7 @@ class Voter:
             vote = vote._replace(edit=watch.edit(now))
         # Swapped weights need no transfer if their checksums are equal. Under FSDP2 every rank
         # sends one, because the swap may show only in another rank's shard.
-        if vote.may_be_swapped or self._equalizer.shards > 1:
+        if vote.may_be_swapped or vote.has_edited_average or self._equalizer.shards > 1:
             vote = vote._replace(checksum=module_sync.parameter_checksum(watch.parameters))
         return vote
 
@@ -362,9 +366,15 @@ class Voter:
         if obstacle:
             return obstacle
         began = time.monotonic()
-        # The weights count as swapped if all ranks that hold some shard have swapped it.
-        swaps = {k: each.may_be_swapped and each.step == key.step for k, each in votes.items()}
-        if any(all(alike.values()) for alike in by_shard(swaps, self._equalizer.shards)):
+        of_all = functools.partial(all_with_one_shard, votes, key.step, self._equalizer.shards)
+        is_swapped = of_all(lambda each: each.may_be_swapped)
+        # An edit of this step's average may be temporary, too. The Mesh must keep that average,
+        # which repairs a backup from before it. An edit by only some ranks is their own, as in DDP.
+        if not is_swapped and is_for_edited_average(votes):
+            if not of_all(lambda each: each.has_edited_average):
+                return RANKS_HAVE_GONE_ON
+            is_swapped = True
+        if is_swapped:
             is_equal = self._equalizer.average_swapped_weights(key, votes)
         else:
             is_equal = self._average_live_weights(key, votes)

@@ -141,7 +141,8 @@ class Vote(NamedTuple):
     site: int | None = None  # identifies the script's line; None if it does not need the average
     is_final: bool = False  # it leaves the run afterwards
     is_averaged: bool = False  # it has had an average at this step already
-    checksum: int = 0  # of its parameters, if they may be swapped
+    lacks_update: bool = False  # since its last average, which may be of an earlier step
+    checksum: int = 0  # of its parameters, if they may be swapped or are an edited average
     mesh_step: int = 0  # the step that its background syncs have reached
     has_reset: bool = False  # it has replaced its weights for good, at the step of the average
     wants_buffers: bool = False  # those of the lowest rank, also without an average
@@ -161,6 +162,10 @@ class Vote(NamedTuple):
     @property
     def may_be_swapped(self) -> bool:
         return self.edit.may_be_swap(self.last_edit, self.last_move)
+
+    @property
+    def has_edited_average(self) -> bool:
+        return self.is_averaged and bool(self.edit.share)
 
     @property
     def goes_on_after_request(self) -> bool:
@@ -301,6 +306,20 @@ def due_followers(votes: Mapping[int, Vote]) -> list[str]:
 def by_shard(values: Mapping[int, T], shards: int) -> list[dict[int, T]]:
     """Takes values by rank, and returns one group for each shard, of the ranks that hold it."""
     return [{k: x for k, x in values.items() if k % shards == shard} for shard in range(shards)]
+
+
+def all_with_one_shard(
+    votes: Mapping[int, Vote], step: int, shards: int, holds: Callable[[Vote], bool]
+) -> bool:
+    """Whether `holds` is true at `step` for all ranks that have some shard."""
+    groups = by_shard(votes, shards)
+    return any(all(x.step == step and holds(x) for x in alike.values()) for alike in groups)
+
+
+def is_for_edited_average(votes: Mapping[int, Vote]) -> bool:
+    """Whether all requesters have had their step's average, and some have edited it since."""
+    requesters = [each for each in votes.values() if each.site is not None]
+    return all(x.is_averaged for x in requesters) and any(x.edit.share for x in requesters)
 
 
 def find_obstacle_of_shards(votes: Mapping[int, Vote], step: int, attempt: int, shards: int) -> str:

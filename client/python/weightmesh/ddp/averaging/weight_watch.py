@@ -170,6 +170,11 @@ class WeightWatch:
         restored = self.restored(now)
         return restored is not None and restored.is_certain()
 
+    def has_old_weights(self, now: WeightSample) -> bool:
+        """Whether the weights lack the last average, be they a backup or only near to one."""
+        restored = self.restored(now)
+        return restored is not None and (restored.is_certain() or restored.is_near_old_weights())
+
     # --- syncs ---
 
     def may_defer_sync(self) -> bool:
