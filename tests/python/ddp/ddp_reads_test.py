@@ -55,6 +55,10 @@ class Reads(ForkingDdpTest):
     def test_an_edit_of_the_average_that_differs_between_machines_is_averaged(self):
         self.assert_passes("evaluates_before_and_after_a_lasting_edit")
 
+    def test_the_average_after_a_reset_waits_for_a_rank_that_has_yet_to_reset(self):
+        script = *self.python, READING, "evaluates_on_rank_0_while_the_others_have_reset"
+        self.assert_ends(self.ddp("--local=2", *script), 0, "rank 1 has already replaced")
+
     @unittest.skipUnless(HAS_FSDP2, "this PyTorch is too old")
     def test_they_also_work_with_fsdp2_and_compiled_code(self):
         names = "reads_within_compiled_code", "evaluates_a_sharded_moving_average"

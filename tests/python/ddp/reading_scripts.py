@@ -6,7 +6,9 @@ which asserts what it could rely on under torchrun.
 
 import copy
 import gc
+import os
 import sys
+import time
 import weakref
 
 import torch
@@ -272,6 +274,26 @@ def evaluates_before_and_after_a_lasting_edit():
         assert learner.digest() != averaged
         assert_equal_on_all_ranks(learner.digest())
         learner.net.train()
+
+
+def evaluates_on_rank_0_while_the_others_have_reset():
+    """They reset within their next step, and then evaluate. That must not reach rank 0 early."""
+    (learner := Learner()).train(10)
+    bias = unseen(learner.net[0].bias)
+    if RANK == 0:
+        while not os.path.exists("reset"):
+            time.sleep(0.01)
+        learner.net.eval()
+        evaluate(learner.net)  # the others' request interrupts this second one
+        assert bias.max() < 2, bias
+    learner.net.train()
+    learner.loss().backward()
+    bias.fill_(10)
+    learner.optimizer.step()
+    open("reset", "w").close()
+    evaluate(learner.net)
+    assert bias.min() > 9, bias
+    assert_equal_on_all_ranks(learner.digest())
 
 
 X = torch.ones(1, SIZE)

@@ -44,6 +44,7 @@ from .votes import (
     due_followers,
     find_obstacle,
     find_obstacle_of_shards,
+    has_request_from_before_a_jump,
     is_for_edited_average,
 )
 
@@ -52,7 +53,7 @@ STILL_DIFFERENT = "the machines' weights have different checksums after the aver
 _TOO_MANY = "the script has needed too many averages within one step"
 _RANKS_DO_NOT_COME = "the other ranks of this machine have not come. Let them wait in a barrier"
 RANKS_HAVE_GONE_ON = "other ranks have gone on or ended"
-_POSTPONED = "the vote has served another rank's followers"
+_POSTPONED = "another rank's request comes first"
 
 # A request is made this often if the checksums differ, as when a machine dies during the average.
 _TRIES_MAX = 3
@@ -257,6 +258,7 @@ class Voter:
             lacks_update=watch.is_averaged,
             mesh_step=self._replica.steps,
             has_reset=self._reset_step == key.step,
+            jump_step=watch.jump_step,
             wants_buffers=self._wants_buffers,
             expects_save=request is not None and request.expects_save,
             has_other_request=self._is_requesting and request is None,
@@ -353,6 +355,8 @@ class Voter:
             elif any(each.wants_buffers for each in votes.values()):
                 self._equalizer.broadcast_buffers(key)
             return RANKS_HAVE_GONE_ON
+        if has_request_from_before_a_jump(votes):
+            return _POSTPONED
         step_has_had_average = all(each.is_averaged for each in votes.values())
         ranks_have_left_since = len(votes) < self._equalizer.averaged_ranks
         if step_has_had_average and ranks_have_left_since:

@@ -145,6 +145,7 @@ class Vote(NamedTuple):
     checksum: int = 0  # of its parameters, if they may be swapped or are an edited average
     mesh_step: int = 0  # the step that its background syncs have reached
     has_reset: bool = False  # it has replaced its weights for good, at the step of the average
+    jump_step: int = -1  # the step of its last jump, such as a reset
     wants_buffers: bool = False  # those of the lowest rank, also without an average
     expects_save: bool = False  # the last time, a save has followed its request at this line
     has_other_request: bool = False  # this vote has interrupted its own request for an average
@@ -320,6 +321,15 @@ def is_for_edited_average(votes: Mapping[int, Vote]) -> bool:
     """Whether all requesters have had their step's average, and some have edited it since."""
     requesters = [each for each in votes.values() if each.site is not None]
     return all(x.is_averaged for x in requesters) and any(x.edit.share for x in requesters)
+
+
+def has_request_from_before_a_jump(votes: Mapping[int, Vote]) -> bool:
+    """Whether this vote has drawn in a rank that has yet to make another's jump.
+
+    An average would give it a part of that jump early, and then take a part of its own back.
+    """
+    jump_step = max(each.jump_step for each in votes.values())
+    return any(each.has_other_request and each.step < jump_step for each in votes.values())
 
 
 def find_obstacle_of_shards(votes: Mapping[int, Vote], step: int, attempt: int, shards: int) -> str:
