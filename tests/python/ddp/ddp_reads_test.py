@@ -46,6 +46,10 @@ class Reads(ForkingDdpTest):
     def test_an_edited_backup_gets_its_average_before_a_save(self):
         self.assert_passes("saves_an_edited_backup_on_rank_0")
 
+    def test_swapped_weights_stay_as_they_are_although_a_part_equals_a_backup(self):
+        script = *self.python, READING, "swaps_in_weights_with_one_old_parameter_on_rank_0"
+        self.assert_healthy(self.ddp("--local=2", *script))
+
     def test_the_job_fails_if_the_rank_that_saves_it_last_cannot_repair_it(self):
         script = *self.python, READING, "saves_an_edited_backup_on_rank_1"
         launch = self.ddp("--local=2", "--nproc-per-node=2", *script)

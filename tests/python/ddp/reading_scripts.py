@@ -253,6 +253,18 @@ def saves_an_edited_backup(rank, save):
     dist.barrier()
 
 
+def swaps_in_weights_with_one_old_parameter_on_rank_0():
+    (learner := Learner()).train(10)
+    restore, _ = back_up_and_evaluate(learner.net)
+    if RANK == 0:
+        restore()
+        for each in list(learner.net.parameters())[1:]:
+            unseen(each).add_(4)
+        assert_saves(learner.net, [unseen(each).clone() for each in learner.net.parameters()])
+        restore()
+    dist.barrier()
+
+
 def evaluates_before_and_after_a_lasting_edit():
     """The edit is Lookahead's. Its slow weights differ, as every other pull gets no average."""
     learner = Learner()

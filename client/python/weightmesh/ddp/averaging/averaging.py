@@ -168,8 +168,8 @@ class Averager:
         repairs_alone = is_undone and self._agent.local_world_size == 1
         obstacle = "" if repairs_alone else self._request(request, now)
         # A backup that the script has edited looks like a swap, and so may meet an obstacle.
-        if repairs_alone or obstacle:
-            self.backups.redo_average(self.watch.sample())
+        if (repairs_alone or obstacle) and self.watch.has_old_weights(now := self.watch.sample()):
+            self.backups.redo_average(now)
         return obstacle
 
     def _request(self, request: AverageRequest, now: WeightSample) -> str:
