@@ -141,7 +141,7 @@ class Vote(NamedTuple):
     site: int | None = None  # identifies the script's line; None if it does not need the average
     is_final: bool = False  # it leaves the run afterwards
     is_averaged: bool = False  # it has had an average at this step already
-    lacks_update: bool = False  # since its last average, which may be of an earlier step
+    lacks_update: bool = False  # it has made no update since its last average, at whichever step
     checksum: int = 0  # of its parameters, if they may be swapped or are an edited average
     mesh_step: int = 0  # the step that its background syncs have reached
     has_reset: bool = False  # it has replaced its weights for good, at the step of the average
@@ -312,7 +312,10 @@ def by_shard(values: Mapping[int, T], shards: int) -> list[dict[int, T]]:
 def all_with_one_shard(
     votes: Mapping[int, Vote], step: int, shards: int, holds: Callable[[Vote], bool]
 ) -> bool:
-    """Whether `holds` is true at `step` for all ranks that have some shard."""
+    """Whether some shard's ranks are all at `step`, and `holds` is true for each of their votes.
+
+    Without FSDP2 there is one shard, which all ranks have.
+    """
     groups = by_shard(votes, shards)
     return any(all(x.step == step and holds(x) for x in alike.values()) for alike in groups)
 
