@@ -19,8 +19,8 @@ weightmesh_python_tests(
 weightmesh_python_tests(
   CI check:a_healthy_machine ddp_commands:Flags:Differences ddp_lost_machine ddp_master_copies
      ddp_privacy:only_on_loopback:modes_with_its_copy
-     ddp_reads:exports_masks:has_been_evaluated:edited_backup:after_a_reset ddp_undone_syncs
-     ddp_unusual:has_been_repeated
+     ddp_reads:exports_masks:has_been_evaluated:edited_backup:after_a_reset:for_a_swap
+     ddp_undone_syncs ddp_unusual:has_been_repeated
   LONG check ddp_commands ddp_differential ddp_privacy ddp_reads ddp_unusual
   ALL ddp_differential_sweep
   NEEDS module:numpy module:torch)

@@ -50,11 +50,31 @@ class Reads(ForkingDdpTest):
         script = *self.python, READING, "swaps_in_weights_with_one_old_parameter_on_rank_0"
         self.assert_healthy(self.ddp("--local=2", *script))
 
-    def test_the_job_fails_if_the_rank_that_saves_it_last_cannot_repair_it(self):
-        script = *self.python, READING, "saves_an_edited_backup_on_rank_1"
-        launch = self.ddp("--local=2", "--nproc-per-node=2", *script)
+    def test_a_backup_gets_its_average_before_the_script_computes_weights_from_it(self):
+        self.assert_passes("quantizes_a_backup_on_rank_0")
+
+    def assert_fails_for_its_last_checkpoint(self, script, reason):
+        launch = self.ddp("--local=2", "--nproc-per-node=2", *self.python, READING, script)
         self.assert_ends(launch, 1)
-        self.assertRegex(launch.errors(), "the last checkpoint lacks .*has restored a backup")
+        self.assertRegex(launch.errors(), f"the last checkpoint lacks .*{reason}")
+
+    def test_the_job_fails_if_the_rank_that_saves_it_last_cannot_repair_it(self):
+        script = "saves_an_edited_backup_on_rank_1"
+        self.assert_fails_for_its_last_checkpoint(script, "has restored a backup")
+
+    def test_it_also_fails_if_that_save_comes_after_the_run(self):
+        script = "saves_an_edited_backup_on_rank_1_after_the_run"
+        self.assert_fails_for_its_last_checkpoint(script, "has restored a backup")
+
+    def test_the_job_fails_if_it_keeps_weights_that_its_last_save_took_for_a_swap(self):
+        script = *self.python, READING, "keeps_what_it_has_saved_as_a_swap"
+        launch = self.ddp("--local=2", *script)
+        self.assert_ends(launch, 1)
+        self.assertRegex(launch.errors(), "the last checkpoint lacks .*has swapped in")
+
+    def test_it_succeeds_if_they_were_a_swap_indeed(self):
+        script = *self.python, READING, "takes_back_what_it_has_saved_as_a_swap"
+        self.assert_ends(self.ddp("--local=2", *script), 0, "has swapped in")
 
     def test_an_edit_of_the_average_that_differs_between_machines_is_averaged(self):
         self.assert_passes("evaluates_before_and_after_a_lasting_edit")
@@ -68,6 +88,11 @@ class Reads(ForkingDdpTest):
         names = "reads_within_compiled_code", "evaluates_a_sharded_moving_average"
         launch = self.ddp("--local=2", "--nproc-per-node=2", *self.python, READING, *names)
         self.assert_healthy(launch)
+
+    @unittest.skipUnless(HAS_FSDP2, "this PyTorch is too old")
+    def test_a_restored_shard_gets_its_average_while_another_shard_has_an_edit(self):
+        script = *self.python, READING, "restores_one_shard_and_edits_another"
+        self.assert_healthy(self.ddp("--local=2", "--nproc-per-node=2", *script))
 
 
 if __name__ == "__main__":

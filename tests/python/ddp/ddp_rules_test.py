@@ -151,6 +151,8 @@ class Votes(unittest.TestCase):
             return Vote(step=5, edit=edit, last_move=0.1, site=7)
 
         self.assertEqual(obstacle_at(5, swapped(0.95), swapped(0.8)), "")
+        ends = swapped(0.8)._replace(site=8, is_final=True)
+        self.assertEqual(obstacle_at(5, swapped(0.95), ends), "")
         noise = swapped(0)
         self.assertIn("rank 0 has swapped", obstacle_at(5, swapped(0.95), noise))
         lookahead = swapped(0.8)._replace(last_edit=swapped(0.8).edit)

@@ -251,6 +251,66 @@ def saves_an_edited_backup(rank, save):
             unseen(each).add_(1e-4)
         save(learner.net, [each + 1e-4 for each in averaged])
     dist.barrier()
+    return learner.net
+
+
+def saves_an_edited_backup_on_rank_1_after_the_run():
+    net = saves_an_edited_backup(1, lambda net, wanted: None)
+    dist.destroy_process_group()
+    if RANK == 1:
+        torch.save(net.state_dict(), "model.pt")
+
+
+def quantizes_a_backup_on_rank_0():
+    """The rounding moves the weights so far that they no longer resemble the backup."""
+
+    def quantized(weight):
+        unit = weight.abs().max() / 15
+        return (weight / unit).round() * unit
+
+    (learner := Learner()).train(10)
+    restore, averaged = back_up_and_evaluate(learner.net)
+    if RANK == 0:
+        restore()
+        with torch.no_grad():
+            for each in learner.net.parameters():
+                each.copy_(quantized(each))
+        assert_saves(learner.net, list(map(quantized, averaged)))
+    dist.barrier()
+
+
+def save_an_edit_that_looks_like_a_swap():
+    """All ranks make it, but so differently that only a vote at one line can accept it."""
+    (learner := Learner()).train(10)
+    for each in learner.net.parameters():
+        unseen(each).add_(1 + 3 * RANK)
+    if RANK == 0:
+        torch.save(learner.net.state_dict(), "model.pt")
+    dist.barrier()
+    return learner
+
+
+def keeps_what_it_has_saved_as_a_swap():
+    save_an_edit_that_looks_like_a_swap()
+
+
+def takes_back_what_it_has_saved_as_a_swap():
+    for each in save_an_edit_that_looks_like_a_swap().net.parameters():
+        unseen(each).sub_(2.5)
+
+
+def restores_one_shard_and_edits_another():
+    from torch.distributed.fsdp import fully_shard
+
+    (learner := Learner(fully_shard)).train(10)
+    shard = unseen(learner.net[0].weight).to_local()
+    backup = shard.clone()
+    learner.net.eval()
+    averaged, edits = shard.clone(), os.environ["LOCAL_RANK"] == "1"
+    assert not torch.equal(backup, averaged)
+    shard.copy_(averaged + 1e-3 if edits else backup)
+    learner.net.eval()
+    torch.testing.assert_close(shard, averaged + 1e-3 * edits)
 
 
 def swaps_in_weights_with_one_old_parameter_on_rank_0():

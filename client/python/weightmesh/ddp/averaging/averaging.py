@@ -15,8 +15,10 @@ user.
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 from ..base.call_site import CallSite
-from ..base.reports import Reports
+from ..base.reports import Reports, missed_average
 from ..collectives.agent_client import AgentClient
 from ..script.access_patterns import Access, AccessPatterns
 from ..script.models import Models
@@ -31,6 +33,17 @@ _OTHER_THREAD = "it runs on another thread. Give that thread a copy of the state
 _OLD_BACKUP = "this rank alone has restored a backup. Take the backup after model.eval()"
 # A follower that a line runs at least so often is a teacher or a target network of the training.
 _TEACHER_UPDATES = 4
+
+
+class _DoubtfulSave(NamedTuple):
+    """A save that has got no average, because all ranks seemed to have swapped their weights.
+
+    It was no swap if the average of those weights becomes the result of the run.
+    """
+
+    message: str
+    saved: str | None  # the digest of the weights
+    averaged: str | None = ""  # that of their average, once one has changed them
 
 
 class Averager:
@@ -59,6 +72,7 @@ class Averager:
         self._first_step = self._passes.step
         # The obstacle of the last refused request, by its site, step and digest of the weights.
         self._refused: dict[tuple[int, int, str | None], str] = {}
+        self._doubtful_save: _DoubtfulSave | None = None  # only if it is the last save
 
     @property
     def has_averaged(self) -> bool:
@@ -86,8 +100,9 @@ class Averager:
         # hint must keep getting its average.
         if access == Access.SAVE:
             self._patterns.on_save(self.watch.updates)
-            if obstacle and self.has_averaged and self.watch.has_old_weights(self.watch.sample()):
-                self.on_save_of_own_weights(_OLD_BACKUP)
+            self._check_save(site, obstacle)
+        elif access == Access.END:
+            self._check_end(obstacle)
         # If this step has had its average, a single rank may do with those weights what it likes,
         # as under torchrun. Only an obstacle that concerns all ranks is then worth a warning.
         if is_hint or (self.has_averaged and not self.voter.concerns_all(obstacle)):
@@ -95,6 +110,33 @@ class Averager:
         if obstacle:
             self._report(access, site, obstacle)
         return obstacle
+
+    def on_read(self) -> None:
+        """The script reads one parameter, which is a hint unless this step has had its average.
+
+        A restored backup must be repaired even then, because the script may compute new weights
+        from it, as in a quantization. Those could no longer be recognized.
+        """
+        if not self.has_averaged or self.watch.has_undone_average(self.watch.sample()):
+            self.on_access(Access.HINT)
+
+    def _has_unrepaired_backup(self) -> bool:
+        return self.has_averaged and self.watch.has_old_weights(self.watch.sample())
+
+    def _check_save(self, site: CallSite, obstacle: str) -> None:
+        self._doubtful_save = None
+        if obstacle and self._has_unrepaired_backup():
+            self.on_save_of_own_weights(_OLD_BACKUP)
+        elif obstacle and not self.has_averaged and self.voter.have_all_swapped:
+            message = missed_average(f"{Access.SAVE.value} at {site}", obstacle)
+            self._doubtful_save = _DoubtfulSave(message, self.watch.sample().digest)
+
+    def _check_end(self, obstacle: str) -> None:
+        """Notes the saves that lack the other machines' training, now that the result is known."""
+        if obstacle and self._has_unrepaired_backup():
+            self._reports.missed_final_average = missed_average("a save after the run", _OLD_BACKUP)
+        if (save := self._doubtful_save) and save.averaged == self.watch.sample().digest:
+            self._reports.missed_by_last_checkpoint = save.message
 
     def _report(self, access: Access, site: CallSite, obstacle: str) -> None:
         place = f"{access.value} at {site}" if site.frames else access.value
@@ -183,5 +225,8 @@ class Averager:
             return self._refused[situation]
         obstacle = self.voter.request_average(request)
         site_id, step, _ = situation
-        self._refused = {(site_id, step, self.watch.sample().digest): obstacle} if obstacle else {}
+        digest = self.watch.sample().digest
+        self._refused = {(site_id, step, digest): obstacle} if obstacle else {}
+        if (save := self._doubtful_save) and save.saved == now.digest != digest:
+            self._doubtful_save = save._replace(averaged=digest)
         return obstacle

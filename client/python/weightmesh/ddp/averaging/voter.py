@@ -79,6 +79,7 @@ class _Outcome(NamedTuple):
     has_other_requester: bool = False
     # The vote has drawn in a rank that was waiting for an average at an earlier step.
     is_premature: bool = False
+    have_all_swapped: bool = False
 
 
 class Voter:
@@ -128,6 +129,11 @@ class Voter:
     def has_had_final_average(self) -> bool:
         """Whether some rank has left after this step's average, so that no other can follow."""
         return self._final_average_step == self._passes.step
+
+    @property
+    def have_all_swapped(self) -> bool:
+        """Whether each rank's weights looked like a swap in the vote on the last request."""
+        return self._outcome.have_all_swapped
 
     def request_average(self, request: AverageRequest) -> str:
         """Repeats the request while its obstacle may pass. Returns the last obstacle, or "".
@@ -325,6 +331,7 @@ class Voter:
             obstacle,
             has_other_requester=not all(requesters_are_ending),
             is_premature=has_laggard and not any(requesters_are_ending),
+            have_all_swapped=all(each.may_be_swapped for each in votes.values()),
         )
         if any(requesters_are_ending) and not obstacle:
             self._final_average_step = step

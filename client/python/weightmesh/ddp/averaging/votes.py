@@ -256,7 +256,9 @@ def _common_edit(votes: Mapping[int, Vote], step: int) -> Edit:
         # weights are averaged too, so a swap is common only if that rank has made it as well.
         edits += [vote.edit for vote in votes.values() if vote.step < step]
     common = Edit._make(map(min, zip(*edits))) if edits else Edit()
-    if _are_at_one_line(votes) and _have_all_swapped(votes):
+    # A rank at the end of its script has no line to compare.
+    lines = {vote.site for vote in votes.values() if not vote.is_final}
+    if len(lines) <= 1 and _have_all_swapped(votes):
         # No rank has live weights, so it does not matter whose swap leads back more clearly.
         common = common._replace(backward_share=max(x.edit.backward_share for x in votes.values()))
     return common

@@ -93,7 +93,7 @@ class Reports:
 
     def on_missed_average(self, place: str, reason: str) -> str:
         """Any rank may report that it reads its weights without an average. Returns the message."""
-        text = f"{place} uses this machine's own weights instead of the average, because {reason}"
+        text = missed_average(place, reason)
         if text not in self._named:
             self._named.add(text)
             once.say_exactly(text)
@@ -148,6 +148,10 @@ class Progress:
         if done < total and time.monotonic() >= self._due_at:
             self._due_at = time.monotonic() + _NEXT_PROGRESS_SECONDS
             log(f"{self._place} waits for the link: {done / 1e6:.0f} of {total / 1e6:.0f} MB done")
+
+
+def missed_average(place: str, reason: str) -> str:
+    return f"{place} uses this machine's own weights instead of the average, because {reason}"
 
 
 def name_ranks(ranks: Sequence[int]) -> str:

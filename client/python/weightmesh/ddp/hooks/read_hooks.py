@@ -43,8 +43,7 @@ def install(rank: Rank) -> None:
         line = caller.f_code.co_filename, caller.f_lineno
         if reported_steps.get(line) != passes.step and not is_hidden(line[0]):
             reported_steps[line] = passes.step
-            if not run.averager.has_averaged:
-                rank.on_access(Access.HINT)
+            rank.on_read()
 
     def reporting(inner: Function) -> Function:
         def read(parameter: Parameter, /, *arguments: object, **named: object) -> object:

@@ -291,6 +291,12 @@ class Rank:
             with self.passes.internal():
                 self.run.averager.on_access(access)
 
+    def on_read(self) -> None:
+        """The script is about to read the values of one parameter."""
+        if self.run is not None and self.is_in_script() and not guards.is_capturing():
+            with self.passes.internal():
+                self.run.averager.on_read()
+
     def on_follower_access(self, access: Access, find: Callable[[], list[Follower]]) -> None:
         """The script evaluates or saves modules, which find() returns if they follow the model."""
         if self.run is not None and self.is_in_script() and not guards.is_capturing():
