@@ -79,6 +79,9 @@ class Reads(ForkingDdpTest):
     def test_an_edit_of_the_average_that_differs_between_machines_is_averaged(self):
         self.assert_passes("evaluates_before_and_after_a_lasting_edit")
 
+    def test_a_usual_edit_of_the_average_is_averaged_although_a_machine_has_skipped_it(self):
+        self.assert_passes("skips_the_last_decay_on_one_machine")
+
     def test_the_average_after_a_reset_waits_for_a_rank_that_has_yet_to_reset(self):
         script = *self.python, READING, "evaluates_on_rank_0_while_the_others_have_reset"
         self.assert_ends(self.ddp("--local=2", *script), 0, "rank 1 has already replaced")

@@ -348,6 +348,21 @@ def evaluates_before_and_after_a_lasting_edit():
         learner.net.train()
 
 
+def skips_the_last_decay_on_one_machine():
+    """After a bad batch a machine skips its update and what follows it. Under torchrun all do."""
+    learner = Learner()
+    for step in range(10):
+        learner.train(1)
+        if step == 9:
+            learner.net.eval()
+        if step < 9 or os.environ["GROUP_RANK"] != "1":
+            unseen(learner.net[0].bias).mul_(0.999)
+    dist.barrier()
+    learner.net.eval()
+    dist.barrier()
+    assert_equal_on_all_ranks(learner.digest())
+
+
 def evaluates_on_rank_0_while_the_others_have_reset():
     """They reset within their next step, and then evaluate. That must not reach rank 0 early."""
     (learner := Learner()).train(10)

@@ -39,6 +39,7 @@ from .votes import (
     Proposal,
     Vote,
     all_with_one_shard,
+    are_usual_edits_of_average,
     awaited_followers,
     by_shard,
     due_followers,
@@ -380,9 +381,11 @@ class Voter:
         of_all = functools.partial(all_with_one_shard, votes, key.step, self._equalizer.shards)
         is_swapped = of_all(lambda each: each.may_be_swapped)
         # An edit of this step's average may be temporary, too. The Mesh must keep that average,
-        # which repairs a backup from before it. An edit by only some ranks is their own, as in DDP.
+        # which repairs a backup from before it. An edit by only some ranks is their own, as in DDP,
+        # unless it is a part of the training.
         if not is_swapped and is_for_edited_average(votes):
-            if not of_all(lambda each: each.has_edited_average):
+            is_training = are_usual_edits_of_average(votes, key.step)
+            if not is_training and not of_all(lambda each: each.has_edited_average):
                 return RANKS_HAVE_GONE_ON
             is_swapped = True
         if is_swapped:

@@ -328,6 +328,19 @@ def is_for_edited_average(votes: Mapping[int, Vote]) -> bool:
     return all(x.is_averaged for x in requesters) and any(x.edit.share for x in requesters)
 
 
+def are_usual_edits_of_average(votes: Mapping[int, Vote], step: int) -> bool:
+    """Whether all ranks have had this step's average, and have since made at most their usual edit.
+
+    A rank that skips an update for a bad batch also skips the clamp that follows it.
+    """
+
+    def is_usual(vote: Vote) -> bool:
+        is_larger = vote.edit.exceeds(vote.last_edit, _DISTANCE_RATIO_MAX, vote.last_move)
+        return not vote.edit.share or (bool(vote.last_edit.share) and not is_larger)
+
+    return all(each.step == step and each.is_averaged and is_usual(each) for each in votes.values())
+
+
 def has_request_from_before_a_jump(votes: Mapping[int, Vote]) -> bool:
     """Whether this vote has drawn in a rank that has yet to make another's jump.
 
