@@ -180,6 +180,19 @@ class Edits(unittest.TestCase):
         self.assertIn("rank 0 has swapped", obstacle_at(7.38, 5))
         self.assertIn("rank 0 has swapped", obstacle_at(0.05, 0.05))
 
+    def test_it_is_also_common_if_a_rank_has_too_few_elements_to_tell_its_direction(self):
+        def obstacle_beside(elements):
+            trainer = Trainer("", 5)
+            trainer.weights *= 0.99
+            trainer.weights.view(-1)[:elements] += torch.randn(elements)
+            edit = trainer.watch.edit(trainer.watch.sample())._replace(backward_share=0)
+            edits = edit._replace(backward_share=0.32, has_direction=True), edit
+            votes = {k: Vote(5, x, last_move=0.02, site=1) for k, x in enumerate(edits)}
+            return find_obstacle(votes, 5, 0, lambda rank: rank)
+
+        self.assertEqual(obstacle_beside(20), "")
+        self.assertIn("rank 0 has swapped", obstacle_beside(200))  # rank 1 has added noise
+
     def test_a_first_pull_is_known_once_another_rank_has_kept_its_own(self):
         trainers = Trainer("Lookahead", 5), Trainer("Lookahead", 5)
         trainers[1].watch.before_average(trainers[1].watch.sample())

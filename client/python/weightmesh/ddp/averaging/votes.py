@@ -59,6 +59,7 @@ class Edit(NamedTuple):
     residual_share: float = 0
     residual_distance: float = 0
     backward_share: float = 0  # the part of `residual_share` that leads to earlier weights
+    has_direction: bool = True  # False if the residual has too few elements to measure that part
 
     @property
     def is_rewrite(self) -> bool:
@@ -274,7 +275,8 @@ def _have_all_swapped(votes: Mapping[int, Vote]) -> bool:
     distances = [each.edit.distance for each in votes.values()]
     are_alike = math.isclose(min(distances), max(distances), rel_tol=_DISTANCE_TOLERANCE)
     if are_alike and all(each.edit.is_jump(each.last_move) for each in votes.values()):
-        return all(each.edit.backward_share > _NOISE_BACKWARD_SHARE_MAX for each in votes.values())
+        measured = [each.edit for each in votes.values() if each.edit.has_direction]
+        return all(each.backward_share > _NOISE_BACKWARD_SHARE_MAX for each in measured)
     return all(each.edit.leads_back for each in votes.values())
 
 

@@ -72,6 +72,7 @@ class WeightHistory:
             residual_share=share,
             residual_distance=float(change[is_left].norm()),
             backward_share=share * backward,
+            has_direction=int(is_left.sum()) >= _FITTED_ELEMENTS_MIN,
         )
 
     def is_noise(self, before: WeightSample, after: WeightSample) -> bool:
